@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import StepFailure
-from raftq.app.durable.recording.recorder import StepRecorder
+from raftq.app.durable.recording.recorder import ReplayMetadata, StepRecorder
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.client.methods.base import needing_new_nodes
@@ -29,7 +29,7 @@ class OldNodesRecorder(StepRecorder):
 
         A lease does not show whether they are, so this reads the task's steps as a test.
         """
-        if self.step_count:  # The nodes have already stored a step of this task.
+        if self.step_count > 0:  # The nodes have already stored a step of this task.
             return
         try:
             with needing_new_nodes("durable steps"):
@@ -38,25 +38,30 @@ class OldNodesRecorder(StepRecorder):
             self._state.requeue_if_nodes_too_old(error)
 
     @override
-    def _replay_metadata(self, step: DurableOperation) -> tuple[list[StepFailure], int, bytes]:
+    def _replay_metadata(self, step: DurableOperation) -> ReplayMetadata:
         """Return no failures, no position and no note, because the nodes would reject them."""
-        return [], 0, b""
+        return ReplayMetadata(caught_failures=[], position=0, note=b"")
 
     @override
     def suspension_for(self, item: WaitItem, note: Note, position: int) -> SuspendItem:
-        """Return a wait with only the fields that the nodes know, which are its first ones."""
-        field_count = len(SuspendItem.__struct_fields__)
-        return SuspendItem(*structs.astuple(item)[:field_count])
+        """Convert a wait to the older `SuspendItem`, which has no position and no note."""
+        # `WaitItem` extends `SuspendItem`, so the inherited fields are its first ones.
+        inherited_field_count = len(SuspendItem.__struct_fields__)
+        return SuspendItem(*structs.astuple(item)[:inherited_field_count])
 
     @override
-    async def _send_failures(
+    async def _send_failures_and_outbox(
         self,
         driver: StepDriver,
         held: Sequence[StepFailure],
         escaped_wait: str | None,
         divergence: str | None,
-    ) -> None:
-        """Send nothing, and warn if the task may act on a failure that a replay will not repeat."""
+    ) -> bool:
+        """Send nothing, and return False, because the nodes cannot store failures.
+
+        Warn if the task may act on a `held` failure, which a replay will then not raise again.
+        """
         if held:
             name = held[0].stored.name
             self._attempt.warn("failure_not_recorded", step=name, advice=_UPGRADE_ADVICE)
+        return False

@@ -22,10 +22,12 @@ class StepReader:
         """Return the decoded records of earlier runs."""
         read = driver.send(lambda client: client.steps(self._task_id))
         stored = await self._state.abandon_if_lease_is_lost(read)
-        if not (stored.steps or stored.failures or stored.restarts):
+        has_records = bool(stored.steps or stored.failures or stored.restarts)
+        if not has_records:
             # The lease reported records, and the cluster drops them when a task finishes.
             self._state.abandon_run("the task has finished since it was leased")
-        if not (self._uses_codec or has_encoded(stored)):
+        needs_decoding = self._uses_codec or has_encoded(stored)
+        if not needs_decoding:
             return stored
         decoding = self._codec.decode(stored, may_block=driver.is_blocking)
         return await self._state.fail_attempt_on_codec_error(decoding)
@@ -47,5 +49,7 @@ class StepReader:
 
     async def decode_signal(self, driver: StepDriver, signal: UnreadSignal) -> bytes:
         """Return the decoded value of a signal that no wait has received."""
-        step = RecordedStep("", StepKind.SIGNAL, at_ms=0, value=signal.value)  # Codecs take steps.
-        return (await self.decode_step(driver, step)).value
+        # The codec decodes only steps, so wrap the value in one.
+        wrapper = RecordedStep(name="", kind=StepKind.SIGNAL, at_ms=0, value=signal.value)
+        decoded = await self.decode_step(driver, wrapper)
+        return decoded.value

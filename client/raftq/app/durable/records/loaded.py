@@ -5,19 +5,70 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from raftq.app.durable.records import notes
-from raftq.app.durable.records.notes import MalformedSignalState, Note
+from raftq.app.durable.records.notes import (
+    FIRST_VERSION,
+    LENIENT_VERSION,
+    MalformedSignalState,
+    Note,
+)
 from raftq.app.durable.records.record import RecordKind, StepRecord, load_record
 from raftq.app.tasks.patch_stages import PatchStage
-from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep, StepList
+from raftq.protocol.steps import PATCH_PREFIX, FailedStep, RecordedStep, StepList, UnreadSignal
 
 _NOTHING: Final = StepList(b"")
+_BEFORE_ALL_POSITIONS: Final = -1
+"""It is not 0, because the records of older workers have position 0."""
 
 
 class LoadedRecords:
     """What was recorded before this run began. `ReplayCursor` tracks the progress through it."""
 
-    def __init__(self, stored: StepList = _NOTHING, declared_version: int = 0) -> None:
+    # The task as a whole.
+    restarts: int
+    """Counts the restarts from a step, and the new rounds."""
+    unread_signals: Sequence[UnreadSignal]
+    has_pending_cancel: bool
+    """Whether a graceful cancellation was requested, and no wait has received it yet."""
+    last_position: int
+    """The highest position in use, after which this run numbers its new records."""
+    override_position: int
+    """The position of the last operator override, or -1. No earlier record must match its call."""
+    replay_version: int
+    """The version with which this run replays. It is 0 unless the task is strict."""
+
+    # Its operations.
+    by_name: dict[str, list[StepRecord]]
+    """For each name, the records of its calls in order: any failures, and then its result."""
+    outcomes: list[StepRecord]
+    """The records that a replay returns, in the order in which the task received them."""
+    unfinished_steps: list[StepRecord]
+    """The records of steps that have started and still have no outcome, so they run again."""
+    of_all_calls: list[StepRecord]
+    """The records of all operations that the task is known to have called."""
+    reordered_by_repairs: set[StepRecord]
+    """The outcomes whose calls a repair may have put into another order."""
+    malformed_signals: dict[str, MalformedSignalState]
+    """By wait, what has become of its signal, if that could not be decoded."""
+
+    # The changes of its code.
+    patch_markers: dict[str, StepRecord]
+    """By patch, the record that `run.patched` returned True."""
+    patch_trial: StepRecord | None
+    """The record with the answers of `run.patched` to try after a failed replay, if any."""
+    required_patches: dict[str, PatchStage]
+    """The patches that code must declare to continue the task, with their recorded stages."""
+    new_name_by_original_name: dict[str, str]
+    """Maps the former name of a step to the name under which it is recorded."""
+    from_older_code: list[StepRecord]
+    """The outcomes that would be required if this version had recorded them. A replay finds them by
+    name, and may skip or reorder them."""
+
+    def __init__(
+        self, stored: StepList = _NOTHING, declared_version: int = LENIENT_VERSION
+    ) -> None:
         self.load(stored, declared_version)
+
+    # ------------------------------------------------------------ loading
 
     def load(self, stored: StepList, declared_version: int) -> None:
         """Replace the contents with a task's stored records, and index them for the replay.
@@ -31,113 +82,112 @@ class LoadedRecords:
         """
         failures = [load_record(failure) for failure in stored.failures]
         completed = [load_record(step) for step in stored.steps]
-        replayed = [failure for failure in failures if failure.is_replayed] + completed
 
         self.restarts = stored.restarts
-        """Counts the restarts from a step, and the new rounds."""
         self.unread_signals = stored.signals
         self.has_pending_cancel = _has_pending_cancel(stored)
         self.last_position = _last_used_position(failures + completed)
+        self.override_position = _last_override_position(completed)
+        self.malformed_signals = _malformed_signal_states(failures, self.last_position)
 
+        # Each of these reads the attributes that the previous ones have set.
+        self._index_calls(failures, completed)
+        self._index_code_changes(failures, completed)
+        self.replay_version = self._version_to_replay_with(declared_version)
+        self._mark_required_records()
+
+    def _index_calls(self, failures: list[StepRecord], completed: list[StepRecord]) -> None:
+        """Index the records of the task's operations, by name and in the order of a replay."""
+        replayed = [failure for failure in failures if failure.is_replayed] + completed
+        obsolete_handler_ranges = _obsolete_handler_ranges(failures)
         self.by_name = _group_by_name(replayed)
-        """For each name, the records of its calls in order: any failures, and then its result."""
-        withdrawn_handlers = _positions_of_withdrawn_handlers(failures)
-        for records in self.by_name.values():
-            _mark_optional(records, withdrawn_handlers)
+        for records_of_name in self.by_name.values():
+            _mark_optional(records_of_name, obsolete_handler_ranges)
 
-        self.outcomes = sorted(
-            [record for record in replayed if record.kind is not RecordKind.OPERATOR_OVERRIDE],
-            key=lambda record: record.order,
-        )
-        """The records that a replay returns, in the order in which the task received them."""
+        self.outcomes = _outcomes_in_order(replayed)
         self.unfinished_steps = [
             record
             for record in _of_kind(RecordKind.UNFINISHED, failures)
-            if record.name not in self.by_name and not _is_within(record, withdrawn_handlers)
+            if record.name not in self.by_name  # Otherwise the step has an outcome by now.
+            and not _is_within(record, obsolete_handler_ranges)
         ]
-        """The records of steps that have started and still have no outcome, so they run again."""
         self.of_all_calls = self.outcomes + self.unfinished_steps
-        """The records of all operations that the task is known to have called."""
         self.reordered_by_repairs = _reordered_by_repairs(self.outcomes, failures)
-        """The outcomes whose calls a repair may have put into another order."""
-        self.malformed_signals = _malformed_signals(failures, self.last_position)
-        """By wait, what has become of its signal, if that could not be decoded."""
 
-        releases = _of_kind(RecordKind.OPERATOR_OVERRIDE, completed)
-        self.override_position = max([record.position for record in releases], default=-1)
-        """The position at which an operator last let older code continue the task, or -1. No
-        earlier record is checked."""
+    def _index_code_changes(self, failures: list[StepRecord], completed: list[StepRecord]) -> None:
+        """Collect the patches and the renamed steps that earlier runs have recorded."""
         self.patch_markers = {
             marker.name.removeprefix(PATCH_PREFIX): marker
             for marker in _of_kind(RecordKind.PATCH_MARKER, completed)
         }
-        """By patch, the record that `run.patched` returned True."""
-        self.patch_trial = next(iter(_of_kind(RecordKind.PATCH_TRIAL, failures)), None)
-        """The record with the answers of `run.patched` to try after a failed replay, if any."""
+        trials = _of_kind(RecordKind.PATCH_TRIAL, failures)
+        self.patch_trial = trials[0] if trials else None
         self.required_patches = self._find_required_patches()
-        """The patches that code must declare to continue the task, with their recorded stages."""
         self.new_name_by_original_name = {
             record.note.original_name: record.name
             for record in self.unfinished_steps + self.outcomes
             if record.note.original_name
         }
-        """Maps the former name of a step to the name under which it is recorded."""
-
-        self.replay_version = self._effective_version(declared_version)
-        """The version with which this run replays. It is 0 unless the task is strict."""
-        for record in self.of_all_calls:
-            record.is_required = self._is_required(record)
-        self.from_older_code = list(filter(self._is_of_lower_version, self.outcomes))
-        """The outcomes that would be required if this version had recorded them. A replay finds
-        them by name, and may skip or reorder them."""
 
     def _find_required_patches(self) -> dict[str, PatchStage]:
-        """Return the patches that code must declare to continue the task.
+        """Return the patches that code must declare to continue the task, with their stages.
 
         If a call was recorded after `run.patched("tax")` returned True, only code that knows "tax"
-        can replay it. A patch that was already in `dropped_patches` is not required. Each name
-        is mapped to its stage, which is the keyword of `@app.durable` that listed it.
+        can replay it. A patch that was already in `dropped_patches` is not required.
         """
         required: dict[str, PatchStage] = {}
         for record in self.of_all_calls:
-            # An operator may have let older code continue despite the earlier records.
+            # An operator override lets any code continue despite the records before it.
             if record.note.declared_patches and record.position > self.override_position:
-                for name, stage in record.note.declared_patches.items():
-                    has_taken_new_branch = record.patch_answers.get(name)
+                for patch, stage in record.note.declared_patches.items():
+                    has_taken_new_branch = record.patch_answers.get(patch)
                     if has_taken_new_branch and stage is not PatchStage.DROPPED:
-                        required[name] = stage
+                        required[patch] = stage
         return required
 
-    def _effective_version(self, declared_version: int) -> int:
-        """Return the version with which to replay, which is usually the declared one.
+    def _version_to_replay_with(self, declared_version: int) -> int:
+        """Return the declared version, but make an `@app.task` strict if changed code has run it.
 
-        The exception is an `@app.task`, which has version 0, with records of a patch or of version
-        2 or higher, for example after a rollback. It replays as version 1, so that a divergence
-        stops it instead of only logging a warning.
+        For example, version 2 has recorded steps, and is rolled back to an `@app.task`. That
+        replays as version 1, so that a divergence stops it instead of only logging a warning.
         """
-        if self.patch_markers or self.required_patches or self.newest_version() > 1:
-            return max(declared_version, 1)
+        has_patches = bool(self.patch_markers or self.required_patches)
+        was_run_by_changed_code = has_patches or self.newest_version() > FIRST_VERSION
+        if was_run_by_changed_code:
+            return max(declared_version, FIRST_VERSION)
         return declared_version
+
+    def _mark_required_records(self) -> None:
+        """Mark the records that this code must repeat, and list those that only older code must."""
+        for record in self.of_all_calls:
+            record.is_required = self._is_required(record)
+        self.from_older_code = []
+        if self.is_strict:
+            self.from_older_code = list(filter(self._is_required_only_by_older_code, self.outcomes))
 
     def _is_required(self, record: StepRecord) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
-        # The records of older workers have no positions, which reads as 0.
-        has_order = record.position > 0 and not record.note.is_nested_or_threaded
-        is_checked = self._must_match(record.position, record.note)
-        return has_order and is_checked and not record.is_optional
+        has_position = record.position > 0  # Workers of older releases stored none.
+        is_binding_for_this_code = self._must_match(record.position, record.note)
+        return has_position and is_binding_for_this_code and not record.may_be_skipped_by_any_code
 
-    def _is_of_lower_version(self, record: StepRecord) -> bool:
-        """Return whether a strict task has inherited an outcome from older code, and may skip it.
+    def _is_required_only_by_older_code(self, outcome: StepRecord) -> bool:
+        """Return whether this code may skip an outcome only because other code has recorded it.
 
-        That is a record of a lower version, or one from before an operator let this code continue.
-        Patch markers do not count, and neither do records that any replay may skip.
+        That code had a lower `version=`, or an operator override has followed the record.
         """
-        is_lenient = self.replay_version == 0
-        if is_lenient or self._must_match(record.position, record.note):
+        is_binding_for_this_code = self._must_match(outcome.position, outcome.note)
+        if is_binding_for_this_code:
             return False
-        is_marker = record.kind is RecordKind.PATCH_MARKER
-        is_always_skippable = record.is_optional or record.note.is_nested_or_threaded
-        return not (is_marker or is_always_skippable)
+        is_of_operation = outcome.kind is not RecordKind.PATCH_MARKER
+        return is_of_operation and not outcome.may_be_skipped_by_any_code
+
+    # ------------------------------------------------------------ queries
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the task fails if this replay diverges, as an `@app.durable` does."""
+        return self.replay_version != LENIENT_VERSION
 
     def must_match(self, stored: RecordedStep | FailedStep) -> bool:
         """Return whether the replay diverges if a call differs from this record of it.
@@ -153,8 +203,8 @@ class LoadedRecords:
         """
         if position <= self.override_position:
             return False  # An operator has let this code continue despite the record.
-        if self.replay_version == 0:  # An `@app.task` ignores what `@app.durable` has recorded.
-            return note.version == 0
+        if self.replay_version == LENIENT_VERSION:
+            return note.version == LENIENT_VERSION  # It ignores the records of an `@app.durable`.
         return note.version >= self.replay_version
 
     def newest_version(self) -> int:
@@ -162,14 +212,14 @@ class LoadedRecords:
 
         If an operator has let older code continue the task, only the calls since then count.
         """
-        recent = [
+        since_override = [
             record for record in self.of_all_calls if record.position > self.override_position
         ]
-        return max([record.note.version for record in recent], default=0)
+        return max([record.note.version for record in since_override], default=LENIENT_VERSION)
 
     def last_record_with_answer(self, patch: str) -> StepRecord | None:
         """Return the last record that shows what `run.patched` has answered for a patch."""
-        marker = self.patch_markers.get(patch)
+        marker = self.patch_markers.get(patch)  # A marker itself stands for the answer True.
         answered = [
             record
             for record in self.of_all_calls
@@ -195,15 +245,14 @@ class LoadedRecords:
 
         Earlier runs have already sent the feed items that a replay emits before that call.
         """
-        # Calls inside a step have no number. A repair may have changed the order of others.
-        numbered = [
+        surely_repeated = [
             record
             for record in self.outcomes
-            if record.note.call_number
+            if record.note.call_number > 0  # For example, a nested call has no number.
             and not record.is_optional
             and record not in self.reordered_by_repairs
         ]
-        return max(numbered, key=lambda record: record.note.call_number, default=None)
+        return max(surely_repeated, key=lambda record: record.note.call_number, default=None)
 
 
 def _of_kind(kind: RecordKind, records: Iterable[StepRecord]) -> list[StepRecord]:
@@ -215,6 +264,18 @@ def _group_by_name(records: Iterable[StepRecord]) -> dict[str, list[StepRecord]]
     for record in records:
         groups[record.name].append(record)
     return dict(groups)
+
+
+def _outcomes_in_order(replayed: Iterable[StepRecord]) -> list[StepRecord]:
+    """Sort records as the task received them. It never receives an operator override."""
+    outcomes = [record for record in replayed if record.kind is not RecordKind.OPERATOR_OVERRIDE]
+    return sorted(outcomes, key=lambda record: record.order)
+
+
+def _last_override_position(completed: Iterable[StepRecord]) -> int:
+    """Return the position at which an operator last let older code continue the task."""
+    overrides = _of_kind(RecordKind.OPERATOR_OVERRIDE, completed)
+    return max([override.position for override in overrides], default=_BEFORE_ALL_POSITIONS)
 
 
 def _has_pending_cancel(stored: StepList) -> bool:
@@ -233,38 +294,42 @@ def _last_used_position(records: Iterable[StepRecord]) -> int:
     )
 
 
-def _positions_of_withdrawn_handlers(failures: Iterable[StepRecord]) -> list[range]:
-    """Return the positions at which the handlers of withdrawn failures may have made records.
+def _obsolete_handler_ranges(failures: Iterable[StepRecord]) -> list[range]:
+    """Return the positions of records that may come from `except` blocks that never run again.
 
-    For example, "pay" failed at position 3, its handler ran "alert" at 4, and the failure was
-    withdrawn at 5. That gives the range from 4 to 5. "pay" now runs again and may succeed, so a
+    For example, "pay" failed at position 3, its `except` block called "alert" at 4, and the failure
+    was withdrawn at 5. That gives the range from 4 to 5. "pay" now runs again and may succeed, so a
     replay may never call "alert".
     """
     return [
         range(failure.position + 1, failure.note.last_dependent_position + 1)
         for failure in failures
-        if failure.note.last_dependent_position
+        if failure.note.last_dependent_position > 0  # Only a withdrawal sets it.
     ]
 
 
-def _is_within(record: StepRecord, spans: Iterable[range]) -> bool:
-    return any(record.position in span for span in spans)
+def _is_within(record: StepRecord, position_ranges: Iterable[range]) -> bool:
+    return any(record.position in positions for positions in position_ranges)
 
 
-def _mark_optional(records: Sequence[StepRecord], withdrawn_handlers: Sequence[range]) -> None:
-    """Set `is_optional` on those records of one name whose calls a replay may never repeat.
+def _mark_optional(
+    records_of_name: Sequence[StepRecord], obsolete_handler_ranges: Sequence[range]
+) -> None:
+    """Set `is_optional` on the records whose calls a replay may never repeat.
 
     Args:
-        records: The records of that name, in the order of its calls.
-        withdrawn_handlers: The positions that may belong to handlers of withdrawn failures.
+        records_of_name: The records of one name: its failures first, and then its value.
+        obsolete_handler_ranges: The positions of records from `except` blocks whose failure has
+            been withdrawn, so that they may never run again.
     """
-    previous_position = -1
-    for record in records:
-        # Positions normally rise. But if "pay" was cancelled at 4 while its value was being
-        # recorded at 3, the list is [cancellation 4, value 3]. The task never saw that value, and
-        # need not call "pay" a second time to get it.
-        is_unseen_value = previous_position >= record.position
-        record.is_optional = is_unseen_value or _is_within(record, withdrawn_handlers)
+    previous_position = _BEFORE_ALL_POSITIONS
+    for record in records_of_name:
+        # If a timeout cancels "pay" while its value is being recorded, the cancellation gets the
+        # higher position. The task never received that value, and need not call "pay" again.
+        was_overtaken_by_cancellation = previous_position >= record.position
+        record.is_optional = was_overtaken_by_cancellation or _is_within(
+            record, obsolete_handler_ranges
+        )
         previous_position = record.position
 
 
@@ -277,29 +342,32 @@ def _reordered_by_repairs(
     again and holds the semaphore, so "b" is called later than it was. This can happen to any
     outcome between the failure and its repair.
     """
-    spans = [
+    failure_to_repair_ranges = [
         range(failure.position, failure.note.repair_position + 1)
         for failure in failures
-        if failure.note.repair_position
+        if failure.note.repair_position > 0  # Only a repair sets it.
     ]
-    return {record for record in outcomes if _is_within(record, spans)} if spans else set()
+    if not failure_to_repair_ranges:  # Most tasks were never repaired.
+        return set()
+    return {record for record in outcomes if _is_within(record, failure_to_repair_ranges)}
 
 
-def _malformed_signals(
+def _malformed_signal_states(
     failures: Iterable[StepRecord], last_position: int
 ) -> dict[str, MalformedSignalState]:
-    """Return, by wait, whether its undecodable signal was skipped or has just failed an attempt.
+    """Return the waits that have skipped an undecodable signal, or that may skip one now.
 
     A retry may skip a signal that has failed an attempt, and take a corrected one. That is safe
-    only while nothing else has been recorded. If a later run caught the error and ran "reject",
+    only while nothing else has been recorded. If a later run caught the error and called "reject",
     every replay must raise the error again, so the wait is left out.
     """
-    states: dict[str, MalformedSignalState] = {}
+    state_by_wait: dict[str, MalformedSignalState] = {}
     for record in _of_kind(RecordKind.MALFORMED_SIGNAL, failures):
         state = record.note.malformed_signal_state
-        if state is None:
-            continue
-        is_last_record = record.position == last_position
-        if state is MalformedSignalState.SKIPPED or is_last_record:
-            states[record.name] = state
-    return states
+        if state is MalformedSignalState.SKIPPED:
+            state_by_wait[record.name] = state
+        elif state is MalformedSignalState.FAILED_ATTEMPT:
+            is_last_record = record.position == last_position
+            if is_last_record:
+                state_by_wait[record.name] = state
+    return state_by_wait

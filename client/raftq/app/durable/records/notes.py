@@ -8,6 +8,11 @@ from msgspec import Struct, field
 
 from raftq.app.tasks.patch_stages import PatchStage
 
+LENIENT_VERSION: Final = 0
+"""The version of an `@app.task`, which declares none."""
+FIRST_VERSION: Final = 1
+"""The version of an `@app.durable` whose `version=` has never been raised."""
+
 
 class MalformedSignalState(Enum):
     """What has become of a signal whose value did not match the type that its wait expects."""
@@ -49,7 +54,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """
 
     # What was called.
-    version: int = field(default=0, name="v")
+    version: int = field(default=LENIENT_VERSION, name="v")
     """The version of a strict task, or 0 for any other task."""
     arguments_digest: bytes | None = field(default=None, name="a")
     """The digest of the step's arguments, if they are checked."""
@@ -67,7 +72,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """Whether a replay may skip or reorder the operation, because it was called inside another
     step or from another thread."""
     is_from_subtask: bool = field(default=False, name="b")
-    """Whether it was called by another asyncio task than the one that runs the task's function."""
+    """Whether it was called by a subtask: an asyncio task that the task's function has started."""
     called_after_position: int = field(default=0, name="p")
     """The highest position that the task had received when it made the call."""
     woken_after_ms: int = field(default=0, name="t")
@@ -86,7 +91,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     signals: list[str] | None = field(default=None, name="s")
     """The signals of a wait that can have any, unless its name lists them."""
     is_inserted: bool = field(default=False, name="d")
-    """Whether a lower version had already passed the point at which it began."""
+    """Whether older code had already passed the point at which it began."""
     patches: dict[str, bool] | None = field(default=None, name="i")
     """The answers that `run.patched` had given when the operation was called."""
     declared_patches: dict[str, PatchStage] | None = field(default=None, name="P")
@@ -96,6 +101,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     implied_by_step: str = field(default="", name="w")
     """For the marker of a patch, the operation at which code without that patch may pass it."""
     is_operator_override: bool = field(default=False, name="z")
+    """Whether an operator has added the record, to let older code continue the task."""
 
     # How it failed.
     exception: bytes = field(default=b"", name="e")
@@ -140,4 +146,5 @@ _decoder: Final = msgspec.msgpack.Decoder(Note)
 
 
 def decode(stored: bytes) -> Note:
+    """Decode a stored note. A record without one gets the defaults."""
     return _decoder.decode(stored) if stored else Note()

@@ -25,7 +25,7 @@ class RecordKind(Enum):
     OPERATOR_OVERRIDE = auto()
     """An operator let older code continue the task, so no earlier record is checked any more."""
 
-    # It stores these as failures that are replayed.
+    # It stores these as failures with `is_replayed`, so a call of their name gets them.
     FAILURE = auto()
     """The operation raised an exception, which every replay raises again."""
     CANCELLATION = auto()
@@ -33,7 +33,7 @@ class RecordKind(Enum):
     FAILED_TRY = auto()
     """One try of a step with `max_attempts` failed. It is counted, but the task never saw it."""
 
-    # It stores these as failures that are not replayed.
+    # It stores these as failures without `is_replayed`, so no replay raises them.
     UNFINISHED = auto()
     """The step was interrupted, or its failure was withdrawn. It may have had an effect, and it
     runs again."""
@@ -85,12 +85,19 @@ class StepRecord:
         return self.kind is RecordKind.CANCELLATION
 
     @property
+    def may_be_skipped_by_any_code(self) -> bool:
+        """Whether even a replay of unchanged code may omit the call that made it."""
+        return self.is_optional or self.note.is_nested_or_threaded
+
+    @property
     def step(self) -> RecordedStep:
+        """The stored form of a record for which `is_completed` is True."""
         assert isinstance(self.stored, RecordedStep)
         return self.stored
 
     @property
     def failure(self) -> FailedStep:
+        """The stored form of a record for which `is_completed` is False."""
         assert isinstance(self.stored, FailedStep)
         return self.stored
 
@@ -104,8 +111,8 @@ class StepRecord:
         """
         if self.note.cancellation_point is None:
             return self.position, 0
-        received_position, _iteration = self.note.cancellation_point
-        return received_position, self.position
+        last_received_position, _loop_iteration = self.note.cancellation_point
+        return last_received_position, self.position
 
     @property
     def patch_answers(self) -> dict[str, bool]:
@@ -126,11 +133,15 @@ def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
     """Decode the note of a stored step or failure, and decide which kind of record it is."""
     note = notes.decode(stored.note)
     if isinstance(stored, RecordedStep):
-        return StepRecord(_kind_of_step(note), stored, note)
-    return StepRecord(_kind_of_failure(stored, note), stored, note)
+        kind = _kind_of_completed_step(note)
+    elif stored.is_replayed:  # A replay uses this failure instead of calling the step again.
+        kind = _kind_of_replayed_failure(note)
+    else:
+        kind = _kind_of_unreplayed_failure(stored.name, note)
+    return StepRecord(kind, stored, note)
 
 
-def _kind_of_step(note: Note) -> RecordKind:
+def _kind_of_completed_step(note: Note) -> RecordKind:
     if note.implied_by_step:  # Only the marker of a patch has this field.
         return RecordKind.PATCH_MARKER
     if note.is_operator_override:
@@ -138,16 +149,18 @@ def _kind_of_step(note: Note) -> RecordKind:
     return RecordKind.RESULT
 
 
-def _kind_of_failure(failure: FailedStep, note: Note) -> RecordKind:
-    if failure.is_replayed:
-        if note.is_followed_by_retry:
-            return RecordKind.FAILED_TRY
-        return RecordKind.FAILURE if note.cancelled_after_ms is None else RecordKind.CANCELLATION
-    # The rest are not raised in a replay. They use the format of a failure for other data.
-    if failure.name == PATCH_PREFIX:  # The bare prefix is reserved for this kind of record.
+def _kind_of_replayed_failure(note: Note) -> RecordKind:
+    if note.is_followed_by_retry:
+        return RecordKind.FAILED_TRY
+    if note.is_cancellation:
+        return RecordKind.CANCELLATION
+    return RecordKind.FAILURE
+
+
+def _kind_of_unreplayed_failure(name: str, note: Note) -> RecordKind:
+    """Classify a record that no replay raises, and that only borrows the format of a failure."""
+    if name == PATCH_PREFIX:  # The prefix without a patch's name is reserved for trials.
         return RecordKind.PATCH_TRIAL
-    return (
-        RecordKind.UNFINISHED
-        if note.malformed_signal_state is None
-        else RecordKind.MALFORMED_SIGNAL
-    )
+    if note.malformed_signal_state is not None:
+        return RecordKind.MALFORMED_SIGNAL
+    return RecordKind.UNFINISHED

@@ -1,7 +1,7 @@
 """The private parts of asyncio that replays read, and a check of them for a worker's start.
 
-asyncio has no public way to find out whether a run has callbacks left, what awaits a task, or which
-task has entered its TaskGroup.
+asyncio has no public way to find out whether a run has callbacks left, what awaits an asyncio task,
+or which asyncio task has entered its TaskGroup.
 """
 
 import asyncio
@@ -40,17 +40,17 @@ def newest_contexts(ready: deque[Any], after: asyncio.Handle | None) -> Iterator
 
 
 def done_callbacks(task: Any) -> list[tuple[Any, Context]]:
-    """Return the callbacks that a task calls when it ends, each with its context."""
+    """Return the callbacks that an asyncio task calls when it ends, each with its context."""
     return list(task._callbacks or ())
 
 
 def peek_exception(task: Any) -> BaseException | None:
-    """Return a task's exception, without suppressing the warning that nothing retrieved it."""
+    """Return an asyncio task's exception, and keep the warning that nothing has retrieved it."""
     return cast("BaseException | None", task._exception)
 
 
 def group_parent(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
-    """Return the task that has entered the TaskGroup of `task`, if it is in one."""
+    """Return the asyncio task that has entered the TaskGroup of `task`, if it is in one."""
     # A TaskGroup adds one of its bound methods to each of its tasks as a done callback.
     owners = [getattr(callback, "__self__", None) for callback, _ in done_callbacks(task)]
     groups: list[Any] = [owner for owner in owners if isinstance(owner, asyncio.TaskGroup)]
@@ -58,7 +58,7 @@ def group_parent(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
 
 
 def waiting_frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    """Yield the frames of a task's nested coroutines. `get_stack` has only the outermost one."""
+    """Yield the frames of an asyncio task's nested coroutines. `get_stack` has only the first."""
     awaiting: object = task.get_coro()
     while inspect.iscoroutine(awaiting) and awaiting.cr_frame:
         yield awaiting.cr_frame
@@ -74,7 +74,7 @@ async def check_asyncio(*, is_required: bool) -> None:
         is_required: Whether a failed check raises InvalidTask. Otherwise it logs a warning.
     """
     try:
-        await _probe()
+        await _probe_private_attributes()
     except Exception as error:
         message = (
             f"async steps cannot be replayed correctly, because asyncio's private attributes have "
@@ -86,32 +86,44 @@ async def check_asyncio(*, is_required: bool) -> None:
         _log.warning("asyncio_not_supported", extra={"error": message})
 
 
-async def _probe() -> None:
+async def _probe_private_attributes() -> None:
     """Use each private attribute once, and raise if it does not behave as this module assumes."""
-    loop, failure = asyncio.get_running_loop(), RuntimeError()
-    context = Context()
+    await _probe_task_exception()
+    await _probe_task_group()
+    _probe_ready_queue()
+
+
+async def _probe_task_exception() -> None:
+    failure = RuntimeError()
 
     async def fail() -> None:
         raise failure
 
-    def do_nothing(*_: object) -> None:
-        pass
-
-    task: Any = asyncio.create_task(fail())
+    task = asyncio.create_task(fail())
     await asyncio.gather(task, return_exceptions=True)
     _expect("Task._exception", peek_exception(task) is failure)
 
+
+async def _probe_task_group() -> None:
+    context = Context()
     async with asyncio.TaskGroup() as group:
         task = group.create_task(asyncio.sleep(0))
-        task.add_done_callback(do_nothing, context=context)
-        _expect("Task._callbacks", done_callbacks(task)[-1] == (do_nothing, context))
+        task.add_done_callback(_do_nothing, context=context)
+        _expect("Task._callbacks", done_callbacks(task)[-1] == (_do_nothing, context))
         _expect("TaskGroup._parent_task", group_parent(task) is asyncio.current_task())
 
-    handle: Any = loop.call_soon(do_nothing, context=context)
+
+def _probe_ready_queue() -> None:
+    loop, context = asyncio.get_running_loop(), Context()
+    handle: Any = loop.call_soon(_do_nothing, context=context)
     if (ready := ready_handles(loop)) is not None:
         _expect("Handle._context", handle in ready.copy() and handle._context is context)
     else:  # Only other implementations, such as uvloop, may lack the queue of ready callbacks.
         _expect("BaseEventLoop._ready", not isinstance(loop, asyncio.BaseEventLoop))
+
+
+def _do_nothing(*_: object) -> None:
+    pass
 
 
 def _expect(attribute: str, is_as_assumed: bool) -> None:

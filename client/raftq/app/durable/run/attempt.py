@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 from uuid import UUID
 
+from raftq.app.durable.records.notes import LENIENT_VERSION
 from raftq.app.durable.run.operation import DurableOperation, running_step
 from raftq.app.durable.run.unrecorded_steps import SendStartedSteps
 from raftq.app.errors import InvalidStep
@@ -82,19 +83,18 @@ class DurableAttempt:
         """In a child process, passes the started steps that have no record to the worker."""
         self._time_limit_started_at = time.monotonic()
         self._logged_events: Final[set[str]] = set()
-        self.start_clock(
-            version=0, caller=run._caller
-        )  # The journal's `start` sets the real version.
+        self.start_clock(LENIENT_VERSION, run._caller)  # `StepJournal.start` sets the real version.
 
-    def start_clock(self, version: int, caller: object) -> None:
-        """Note that the task's function is about to be called, and restart `elapsed_ms`.
+    def start_clock(self, version: int, function_thread_or_task: object) -> None:
+        """Restart `elapsed_ms`, and remember how the task's function is about to be called.
 
         Args:
             version: The version of an `@app.durable`, or 0 for any other task.
-            caller: The id of the thread that calls it or, for an `async def`, the asyncio task.
+            function_thread_or_task: The id of the thread that calls a `def`, or the asyncio task
+                that awaits an `async def`.
         """
         self.version = version
-        self.function_thread_or_task = caller
+        self.function_thread_or_task = function_thread_or_task
         self._started_at = time.monotonic()
 
     def restart_time_limit(self) -> None:
@@ -121,7 +121,7 @@ class DurableAttempt:
     @property
     def is_strict(self) -> bool:
         """Whether the task fails if its replay diverges, as an `@app.durable` does."""
-        return self.version > 0
+        return self.version > LENIENT_VERSION
 
     @property
     def is_deployment_check(self) -> bool:
@@ -151,12 +151,12 @@ class DurableAttempt:
 
     @property
     def is_in_function_thread(self) -> bool:
-        """Whether this is the thread of a `def` task."""
+        """Whether the current thread is the one that calls the function of a `def` task."""
         return self.function_thread_or_task == threading.get_ident()
 
     @property
     def is_in_task_function(self) -> bool:
-        """Whether this is the thread or the asyncio task that calls the task's function."""
+        """Whether the task's function itself is running, and not a subtask or another thread."""
         if running_loop() is None:
             return self.is_in_function_thread
         return asyncio.current_task() is self.function_thread_or_task
@@ -196,8 +196,8 @@ class DurableAttempt:
         return self.secrets.text(name) if what == "step" else name
 
     def warn(self, event: str, **fields: object) -> None:
-        """Log a warning about this task, once in a run."""
+        """Log a warning about this task, unless this run has already logged that event."""
         if event not in self._logged_events:
             self._logged_events.add(event)
-            task = {"task_name": self.task_name, "task_id": str(self.task_id)}
-            _log.warning(event, extra={**task, **fields})
+            task_fields = {"task_name": self.task_name, "task_id": str(self.task_id)}
+            _log.warning(event, extra={**task_fields, **fields})

@@ -24,12 +24,12 @@ class Calls:
 
     def __init__(self, attempt: DurableAttempt) -> None:
         self._attempt: Final = attempt
-        self._claims: Final[dict[str, object]] = {}
+        self._owner_by_name: Final[dict[str, object]] = {}
         """The names that are in use. The value is the operation for as long as that is open."""
-        self._numbers: Final[dict[str, int]] = {}
-        """By the stem of generated names, the latest number."""
-        self._transactions: Final[dict[DurableOperation, int]] = {}
-        """The open async SQL steps, with the count of their task's cancellations at the call."""
+        self._last_number_by_stem: Final[dict[str, int]] = {}
+        """For generated names such as "signal:a#2", the number that was used last."""
+        self._open_sql_steps: Final[dict[DurableOperation, int]] = {}
+        """The open async SQL steps, each with its asyncio task's `cancelling()` at the call."""
         self._key_owners: Final[dict[str, str]] = {}
         """The name of each step, by the name from which its idempotency key is derived."""
         self.has_begun_new_operation = False
@@ -50,7 +50,7 @@ class Calls:
         """
         # With a unique owner, one atomic `setdefault` both checks and reserves the name.
         owner = operation or object()
-        if self._claims.setdefault(name, owner) is not owner:
+        if self._owner_by_name.setdefault(name, owner) is not owner:
             masked = " after secrets are masked" if self._attempt.secrets and HIDDEN in name else ""
             raise InvalidStep(
                 f"the step name {name!r} is used twice in one run{masked}; give each step its own "
@@ -76,21 +76,23 @@ class Calls:
             )
 
     def is_reserved(self, name: str) -> bool:
-        return name in self._claims
+        return name in self._owner_by_name
 
     def numbered_name(self, stem: str) -> str:
         """Return the next free one of the names "stem", "stem#2" and so on, for a signal wait."""
-        number = self._numbers.get(stem, 1)
-        while (name := _with_number(stem, number)) in self._claims:
-            is_still_open = isinstance(self._claims.get(name), DurableOperation)
+        number = self._last_number_by_stem.get(stem, 1)
+        name = _with_number(stem, number)
+        while name in self._owner_by_name:
+            is_still_open = isinstance(self._owner_by_name.get(name), DurableOperation)
             if is_still_open:  # Two concurrent waits might swap their numbers in a replay.
                 self._attempt.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
             number += 1
-        self._numbers[stem] = number
+            name = _with_number(stem, number)
+        self._last_number_by_stem[stem] = number
         return name
 
     def begin(self, operation: DurableOperation) -> None:
-        """Note that a new operation starts to do its work."""
+        """Mark a new operation as started, when it begins to do its work."""
         self.last_received_step = None
         self.has_begun_new_operation = True
         operation.began_at = time.monotonic()
@@ -101,12 +103,12 @@ class Calls:
         A task may therefore catch the failure of "pay" and call "pay" again.
         """
         self.open.pop(operation, None)
-        self._transactions.pop(operation, None)
+        self._open_sql_steps.pop(operation, None)
         if isinstance(outcome, RecordedStep):
-            self._claims[operation.name] = None  # Still claimed, but no longer open.
+            self._owner_by_name[operation.name] = None  # Still reserved, but no longer open.
             self.last_received_step = outcome
         else:
-            self._claims.pop(operation.name, None)
+            self._owner_by_name.pop(operation.name, None)
 
     def running_steps(self) -> list[DurableOperation]:
         """Return the open steps and spawns that have started."""
@@ -118,7 +120,7 @@ class Calls:
         It has been cancelled once its asyncio task has more cancellation requests than it has now.
         """
         if operation.asyncio_task is not None:
-            self._transactions[operation] = operation.asyncio_task.cancelling()
+            self._open_sql_steps[operation] = operation.asyncio_task.cancelling()
 
     def follows_cancelled_transaction(self, operation: DurableOperation) -> bool:
         """Return whether an operation must wait for a cancelled SQL step that may have committed.
@@ -127,14 +129,21 @@ class Calls:
         has ended, while the SQL step "debit" is still finding out whether it has committed. The
         handler's "refund" must not begin before that is known.
         """
-        if not self._transactions or operation.asyncio_task is None:
+        is_async_call = operation.asyncio_task is not None
+        if not (self._open_sql_steps and is_async_call):
             return False
         return any(
-            other.asyncio_task is not None
-            and other.asyncio_task.cancelling() > cancellations_at_call
-            for other, cancellations_at_call in list(self._transactions.items())
-            if other is not operation and other is not operation.enclosing_step
+            _was_cancelled_since_call(sql_step, cancellations_at_call)
+            for sql_step, cancellations_at_call in list(self._open_sql_steps.items())
+            # It cannot wait for itself, nor for the step whose function is waiting for it.
+            if sql_step is not operation and sql_step is not operation.enclosing_step
         )
+
+
+def _was_cancelled_since_call(step: DurableOperation, cancellations_at_call: int) -> bool:
+    """Return whether the asyncio task that awaits a step has received another `cancel()`."""
+    asyncio_task = step.asyncio_task
+    return asyncio_task is not None and asyncio_task.cancelling() > cancellations_at_call
 
 
 def _with_number(stem: str, number: int) -> str:

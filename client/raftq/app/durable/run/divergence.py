@@ -12,12 +12,11 @@ def check_arguments(state: RunState, operation: DurableOperation, record: StepRe
 
     That raises InvalidStep in an `@app.durable`, and logs a warning in any other task.
     """
-    given, recorded = (
-        operation.note.arguments_digest,
-        record.note.arguments_digest,
-    )  # These are digests.
-    are_comparable = given is not None and recorded is not None
-    if are_comparable and given != recorded and record.is_required:
+    given_digest = operation.note.arguments_digest
+    recorded_digest = record.note.arguments_digest
+    if given_digest is None or recorded_digest is None:
+        return  # The arguments of one of the two calls are not checked.
+    if given_digest != recorded_digest and record.is_required:
         how = f"step {operation.name!r} was recorded with other arguments"
         state.raise_or_warn_divergence(how, from_step=record.name)
 
@@ -30,7 +29,7 @@ def check_nothing_skipped(state: RunState, cursor: ReplayCursor, event: str) -> 
     Args:
         event: What the task did instead, which completes "the task … without calling".
     """
-    if names := cursor.take_uncalled_required_names():
+    if skipped_names := cursor.take_uncalled_required_names():
         state.raise_or_warn_divergence(
-            f"the task {event} without calling the recorded {listed_names(names)}"
+            f"the task {event} without calling the recorded {listed_names(skipped_names)}"
         )

@@ -51,7 +51,7 @@ class DurableOperation(Struct, eq=False):
     follow_ups: list[tuple[str, NewTask]] = []
     """The tasks to enqueue when it is recorded."""
     older_code_records_ahead: Sequence[StepRecord] = ()
-    """For a new operation, the records of lower versions that lay ahead when it was called."""
+    """For a new operation, the records of older code that lay ahead when it was called."""
     sent_signals: dict[object, int] = {}
     """Counts the signals that this call of its function has sent, for their idempotency keys."""
     settle_transaction: SettleTransaction | None = None

@@ -18,13 +18,14 @@ class RestartAdvice:
         self._records: Final = StepList(task_id.bytes)
 
     def load(self, recorded: StepList) -> None:
-        """Note the records of earlier runs."""
+        """Remember the records of earlier runs."""
         self._records.steps[:] = recorded.steps
         self._records.failures[:] = recorded.failures
 
     def add(self, step: RecordedStep) -> None:
-        """Note a step of this run, without keeping its value in memory."""
-        self._records.steps.append(RecordedStep(step.name, step.kind, 0, position=step.position))
+        """Remember a step of this run, without keeping its value in memory."""
+        without_value = RecordedStep(step.name, step.kind, at_ms=0, position=step.position)
+        self._records.steps.append(without_value)
 
     def text(self, from_step: str = "") -> str:
         """Return the command that retries the task from a step, and the steps that it repeats.
@@ -33,17 +34,17 @@ class RestartAdvice:
         placeholder STEP, and the operator chooses the step.
         """
         points = restart_points(self._records)
-        can_retry_from_step = from_step in points.kept
-        if can_retry_from_step:
-            step = shlex.quote(from_step)
+        possible_from_steps = points.kept.keys()
+        if from_step in possible_from_steps:
+            argument = shlex.quote(from_step)
             names = points.repeated(from_step)
             heading = "Successful steps that it repeats"
         else:
-            step = "STEP"
+            argument = "STEP"
             names = points.steps
             heading = "Successful steps that it can repeat, in order"
         return (
-            f"`raftq task retry {self._records.uuid} --from-step {step}` {RESTART_EFFECT}. "
+            f"`raftq task retry {self._records.uuid} --from-step {argument}` {RESTART_EFFECT}. "
             f"{heading}: {_listed(names)}. Check them with --dry-run first"
         )
 
@@ -51,8 +52,8 @@ class RestartAdvice:
 def _listed(names: list[str]) -> str:
     """Join as many names as fit into the limit, and count the rest."""
     length = 0
-    for count, name in enumerate(names):
+    for fitting_count, name in enumerate(names):
         length += len(name) + len(", ")
         if length > _NAMES_CHARACTERS_MAX:
-            return f"{', '.join(names[:count])} and {len(names) - count:,} more"
+            return f"{', '.join(names[:fitting_count])} and {len(names) - fitting_count:,} more"
     return ", ".join(names) or "none"

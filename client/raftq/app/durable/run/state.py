@@ -32,18 +32,18 @@ _ORDER_ADVICE: Final = (
 class RunState:
     """Holds whether a run may continue, and why not.
 
-    The methods whose names begin with `raise_` unwind the task's function. `raise_fatal` does that
-    with the fatal error, and the others with `Suspended`. `diverge` raises only in a strict task.
+    A method that stops the run unwinds the task's function with `Suspended`, except for
+    `stop_unless_stopped`, which only stores the stop. `raise_fatal` raises the fatal error instead.
 
     Args:
-        restart_advice: Supplies the `raftq task retry` command for the error of `diverge`.
+        restart_advice: Supplies the `raftq task retry` command for the error of a divergence.
     """
 
     def __init__(self, attempt: DurableAttempt, restart_advice: RestartAdvice) -> None:
         self._attempt: Final = attempt
         self._restart_advice: Final = restart_advice
         self._pending_suspension: Stop | None = None
-        """Set during the block of `suspend_on_error_or_new_call`."""
+        """The suspension that a wait is trying to avoid; see `suspend_on_error_or_new_call`."""
 
         # How the run ends.
         self.stop: Stop | None = None
@@ -75,10 +75,11 @@ class RunState:
         self.has_called_again = False
         """Whether the task has called `run.again`."""
         self.was_suspended_raised_in_function = False
-        """Whether `Suspended` was raised in the function itself, and not only in its branches."""
+        """Whether `Suspended` was raised in the task's function, and not only in its subtasks."""
         self.has_stepped_after_limit = False
         """Whether a step was recorded that began after the attempt's time limit."""
         self.has_asyncio_wait_timed_out = False
+        """Whether the `timeout=` of an `asyncio.wait` in the task has expired."""
 
     @property
     def is_ending(self) -> bool:
@@ -86,7 +87,7 @@ class RunState:
         return self.has_function_ended or self.stop is not None or self.fatal_error is not None
 
     def mark_function_ended(self, *, has_failed: bool = False) -> None:
-        """Note that the task's function has ended."""
+        """Mark the task's function as ended. `has_failed` means that it has raised an exception."""
         self.has_function_ended = True
         self.has_function_raised |= has_failed
 
@@ -94,13 +95,15 @@ class RunState:
 
     def raise_if_stopped(self) -> None:
         """Raise `Suspended` if the run has stopped or failed, or the worker is ending it."""
-        # `_pending_suspension` is a pending suspension, which any further operation makes final.
-        if (stop := self.stop or self._pending_suspension) is not None:
+        if (stop := self.stop) is not None:
             self.stop_and_unwind(stop)
+        if (suspension := self._pending_suspension) is not None:
+            # A wait is trying to continue without it, which fails if anything else is called.
+            self.stop_and_unwind(suspension)
         if self._attempt.is_lost_or_stopping:
             self.abandon_run("the worker is stopping the attempt, or has lost its lease")
         if self.fatal_error is not None:
-            # Not `fatal` itself: a loop with `except Exception` would catch that forever.
+            # Do not raise the error itself: a loop with `except Exception` would catch it forever.
             raise Suspended(f"the attempt has failed: {self.fatal_error}") from None
 
     def raise_if_ending(self) -> None:
@@ -117,7 +120,7 @@ class RunState:
         return self.stop
 
     def stop_and_unwind(self, stop: Stop) -> NoReturn:
-        """Stop the run, and unwind the caller with `Suspended`."""
+        """Stop the run, and unwind the task's code with `Suspended`."""
         raise Suspended(self.stop_unless_stopped(stop).reason) from None
 
     def abandon_run(self, reason: str) -> NoReturn:
@@ -129,19 +132,21 @@ class RunState:
         self.stop_and_unwind(Stop(error.message, is_abandoned=True, error=error))
 
     @contextmanager
-    def suspend_on_error_or_new_call(self, stop: Stop) -> Generator[None]:
-        """Try to avoid a suspension in the block, and fall back to `stop` if anything interferes.
+    def suspend_on_error_or_new_call(self, suspension: Stop) -> Generator[None]:
+        """Try to avoid a suspension in the block, and suspend after all if anything interferes.
 
-        For example, a wait tries to take a signal that has already arrived. If that request raises,
-        or the task calls another operation meanwhile, the task is suspended after all.
+        For example, a wait tries to take a signal that has already arrived. The task is suspended
+        if that request raises, or if the task calls another operation meanwhile.
         """
-        self._pending_suspension = stop  # Every operation calls `raise_if_stopped`.
+        # Every operation calls `raise_if_stopped`, which suspends the task while this is set.
+        self._pending_suspension = suspension
         try:
             yield
         except RaftqError:
-            self.stop_and_unwind(stop)  # This raises `Suspended` in the place of the error.
-        except BaseException:
-            self.stop_unless_stopped(stop)
+            # The request was only a shortcut, so the task receives `Suspended` and not its error.
+            self.stop_and_unwind(suspension)
+        except BaseException:  # For example, a cancellation or a time limit, which must propagate.
+            self.stop_unless_stopped(suspension)
             raise
         finally:
             self._pending_suspension = None
@@ -170,7 +175,7 @@ class RunState:
         if self._attempt.nodes_version_min >= version:
             return
         if self.has_function_ended:
-            # The function has ended, so the caller is a hook and there is no run left to stop.
+            # A hook has made this call after the function, so there is no run left to stop.
             raise nodes_too_old(feature)
         self.requeue_if_nodes_too_old(nodes_too_old(feature))
 
@@ -206,10 +211,10 @@ class RunState:
         self.divergence = self.divergence or shortened(how)
 
     def mismatch_error(self, how: str, advice: str) -> InvalidStep:
-        """Note that a call cannot use its record at all, and return the InvalidStep to raise.
+        """Keep the divergence of a call that cannot use its record, and return the error to raise.
 
-        For example, a sleep has the name of a recorded step. Unlike after `diverge`, even a lenient
-        task gets an error, because the call has nothing to return.
+        For example, a sleep has the name of a recorded step. Even a lenient task gets an error for
+        this divergence, because the call has nothing to return.
 
         Args:
             how: How the call differs from its record.

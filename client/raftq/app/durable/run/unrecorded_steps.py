@@ -33,46 +33,57 @@ class InterruptedStep(NamedTuple):
 SendStartedSteps: TypeAlias = Callable[[list[InterruptedStep]], None]
 
 
+class _StartedStep(NamedTuple):
+    note: bytes
+    began_at: float
+
+
 class UnrecordedSteps:
     """Tracks the steps that have started and have no record yet, for a worker that must stop.
 
     The task's threads and the worker may share this.
 
     Args:
-        publish: In a child process, receives the steps whenever they change. The worker could not
-            ask for them later, because a C call may hold the child's GIL until it is killed.
+        send_to_worker: If the task runs in a child process, sends the steps to the worker's process
+            whenever they change. The worker could not ask for them later, because a C call may hold
+            the child's GIL until it is killed. It is None in the worker's own process.
     """
 
-    def __init__(self, *, publish: SendStartedSteps | None) -> None:
-        self._publish: Final = publish
-        self._publishing: Final = threading.RLock()
-        self._steps: Final[dict[str, tuple[bytes, float]]] = {}
-        """By name, the note to record with a step, and when it began."""
-        self._last_position = 0
+    def __init__(self, *, send_to_worker: SendStartedSteps | None) -> None:
+        self._send_to_worker: Final = send_to_worker
+        self._is_in_child_process: Final = send_to_worker is not None
+        self._send_lock: Final = threading.RLock()
+        self._steps_by_name: Final[dict[str, _StartedStep]] = {}
+        self._last_taken_position = 0
         """In a child process, the highest position that an outcome has taken."""
 
     def __bool__(self) -> bool:
-        return bool(self._steps)
+        return bool(self._steps_by_name)
 
     def add(self, step: DurableOperation, note: bytes) -> None:
-        self._steps[step.name] = note, step.began_at
-        self._publish_steps()
+        """Remember a step that has started, with the note to record if it is interrupted."""
+        self._steps_by_name[step.name] = _StartedStep(note, step.began_at)
+        if self._is_in_child_process:
+            self._number_and_send_to_worker()
 
     def remove(self, name: str) -> None:
-        if self._steps.pop(name, None) is not None:
-            self._publish_steps()
+        """Stop tracking a step, because the cluster now has a record of it."""
+        was_tracked = self._steps_by_name.pop(name, None) is not None
+        if was_tracked and self._is_in_child_process:
+            self._number_and_send_to_worker()
 
-    def on_position_taken(self, position: int) -> None:
-        """In a child process, renumber the published steps so that they follow `position`.
+    def renumber_after(self, taken_position: int) -> None:
+        """Keep the worker's copy of the steps numbered after a position that is now in use.
 
-        If the child is killed, the worker records those steps as they were last published. Their
+        If a child process is killed, the worker records the steps as it last received them. Their
         positions must not collide with one that an outcome has taken since.
         """
-        if self._publish is not None:
-            with self._publishing:
-                self._last_position = max(self._last_position, position)
-                if self._steps:
-                    self._publish_steps()
+        if not self._is_in_child_process:
+            return  # There is no copy: the worker numbers the steps when it stops.
+        with self._send_lock:
+            self._last_taken_position = max(self._last_taken_position, taken_position)
+            if self._steps_by_name:
+                self._number_and_send_to_worker()
 
     def as_interrupted(self, next_position: Callable[[], int]) -> list[InterruptedStep]:
         """Return what a stopping worker records of the latest steps that have no record yet.
@@ -80,17 +91,17 @@ class UnrecordedSteps:
         Args:
             next_position: Returns a free position. It is called once for each step.
         """
-        steps = self._steps.copy()  # Other threads may change the original.
-        latest = list(steps.items())[-_STEPS_MAX:]
+        steps_by_name = self._steps_by_name.copy()  # Other threads may change the original.
+        latest_steps = list(steps_by_name.items())[-_STEPS_MAX:]
         return [
-            InterruptedStep(name, next_position(), note, began_at)
-            for name, (note, began_at) in latest
+            InterruptedStep(name, next_position(), step.note, step.began_at)
+            for name, step in latest_steps
         ]
 
-    def _publish_steps(self) -> None:
-        """In a child process, pass the unrecorded steps to the worker, in case of a kill."""
-        if self._publish is not None:
-            with self._publishing:
-                # Number them after the last outcome. The next outcome renumbers them.
-                free_positions = count(self._last_position + 1)
-                self._publish(self.as_interrupted(lambda: next(free_positions)))
+    def _number_and_send_to_worker(self) -> None:
+        """Send the steps to the worker, which records them if this child process is killed."""
+        assert self._send_to_worker is not None
+        with self._send_lock:
+            free_positions = count(self._last_taken_position + 1)
+            numbered_steps = self.as_interrupted(next_position=lambda: next(free_positions))
+            self._send_to_worker(numbered_steps)
