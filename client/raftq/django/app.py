@@ -301,7 +301,7 @@ def _is_final(error: BaseException, run: Context, status: TaskStatus) -> bool:
         return False  # The worker is stopping, and requeues the task.
     _, is_final = terms(error)
     journal = None if run._run is None else run._run._journal
-    is_final = is_final or (journal is not None and journal.escapes.verdict_of(error).is_final)
+    is_final = is_final or (journal is not None and journal.escapes.verdict_of(error).ends_task)
     # The status is from the start of the attempt, and each recorded step resets the count.
     failures = 0 if journal is not None and journal.recorder.has_new_steps else status.failures
     return is_final or failures + 1 >= status.attempts_max

@@ -67,7 +67,7 @@ def _renamed(declaration, failure="none"):
     return edit("rename", declaration, step, replace(step, is_renamed=True))
 
 
-def _without_delay(*args, original=NewerCode._wait_for):
+def _without_delay(*args, original=NewerCode._new_wait_for):
     return replace(original(*args), timeout_ms=1)
 
 
@@ -112,7 +112,7 @@ MUTATIONS = {
         deploy(ROLLBACK, Flag("edit"), Step("first"), replaced("patched flag", "escapes")),
     ),
     "the other branch is never tried": Mutation(
-        _returning(Patches, "start_next_trial", False),
+        _returning(Patches, "start_next_trial_if_any", False),
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(
@@ -137,7 +137,7 @@ MUTATIONS = {
         _returning(RecordOutbox, "on_step_started"), EXAMPLES["shutdown in the old branch"]
     ),
     "a missing class ends the task": Mutation(
-        _returning(MissingClasses, "stop_if_missing"), EXAMPLES["moved exception"]
+        _returning(MissingClasses, "suspend_if_class_is_missing"), EXAMPLES["moved exception"]
     ),
     "a former name is ignored": Mutation(
         _replacing(
@@ -163,7 +163,7 @@ MUTATIONS = {
         _returning(NewerCode, "stop_if_replay_failed"), deploy(ROLLBACK, replaced("version"))
     ),
     "a task is left without a delay": Mutation(
-        _replacing(NewerCode, "_wait_for", _without_delay),
+        _replacing(NewerCode, "_new_wait_for", _without_delay),
         deploy(ROLLBACK, replaced("version")),
     ),
     "a release is ignored": Mutation(

@@ -66,7 +66,7 @@ _numbers = itertools.count()
 # ---------------------------------------------------------------- failures
 
 
-@_replacing(Performer, "_record_seen_failures")
+@_replacing(Performer, "_record_caught_failures")
 async def failures_are_not_recorded_before_a_step(_original, *_args):
     pass
 
@@ -107,12 +107,12 @@ def the_steps_of_a_skipped_handler_stay_required(original, outbox, stored, has_d
     original(outbox, stored, has_dependents=False)
 
 
-@_replacing(causes, "_replaced_by")
+@_replacing(causes, "_predecessor_of")
 def a_translated_failure_does_not_count_as_escaped(_original, _error, _context):
     return None
 
 
-@_replacing(causes, "_replaced_by")
+@_replacing(causes, "_predecessor_of")
 def a_failure_in_a_handler_replaces_the_first_one(_original, error, _context):
     return error.__cause__ or error.__context__
 
@@ -122,7 +122,7 @@ def cancellations_outlive_the_failure_that_caused_them(_original, repeated, _rec
     return list(repeated)
 
 
-@_replacing(causes, "_replaced_by")
+@_replacing(causes, "_predecessor_of")
 def an_accident_in_a_handler_is_no_escape(original, error, *args):
     return None if isinstance(error, KeyError) else original(error, *args)
 
@@ -145,7 +145,7 @@ def changed_arguments_are_not_noticed(_original, *_args):
     return lambda: None
 
 
-@_replacing(repeated_enqueues, "check_enqueue")
+@_replacing(repeated_enqueues, "warn_if_outside_step")
 def an_enqueue_outside_a_step_is_not_noticed(_original, *_args, **_kwargs):
     pass
 
@@ -153,12 +153,12 @@ def an_enqueue_outside_a_step_is_not_noticed(_original, *_args, **_kwargs):
 # ---------------------------------------------------------------- signals and open waits
 
 
-@_replacing(SignalValues, "advise_and_mark_escaped")
+@_replacing(SignalValues, "on_attempt_failed")
 def a_malformed_signal_is_never_skipped(_original, *_args):
     pass
 
 
-@_replacing(SignalValues, "_has_readable")
+@_replacing(SignalValues, "_has_valid_unread_signal")
 async def a_malformed_signal_is_skipped_without_a_correction(_original, *_args):
     return True
 
@@ -173,12 +173,12 @@ def the_signals_of_a_step_share_one_key(original, send, _key, *args):
     return original(send, current().idempotency_key, *args)
 
 
-@_replacing(Suspender, "_combined_request")
+@_replacing(Suspender, "_request_for_all_waits")
 def waits_always_happen_one_at_a_time(_original, *_args):
     return None
 
 
-@_replacing(Suspender, "_combined_request")
+@_replacing(Suspender, "_request_for_all_waits")
 def a_listener_takes_the_cancellation(original, *args):
     item = original(*args)
     return item and structs.replace(item, name=item.waits[0].name)
@@ -240,28 +240,28 @@ def operations_do_not_wait_until_idle(_original, _detector):
     return True
 
 
-@_replacing(Interruptions, "handle")
+@_replacing(Interruptions, "hold_unless_run_ends")
 def cancelled_operations_are_not_recorded(original, interruptions, *args):
     if interruptions._attempt.is_lost_or_stopping:
         original(interruptions, *args)
 
 
-@_replacing(DeferredCancellations, "_overtakes")
+@_replacing(DeferredCancellations, "_overtakes_earlier_outcome")
 def cancellations_are_replayed_in_the_order_of_their_timers(_original, *_args):
     return False
 
 
-@_replacing(Stalls, "_seconds_left")
+@_replacing(Stalls, "_seconds_until_call_is_overdue")
 def a_late_step_is_in_time_in_a_replay(_original, _stalls, _call):
     return 0.0
 
 
-@_replacing(Stalls, "annotate_new_outcome")
+@_replacing(Stalls, "store_open_call_in_note")
 def a_delayed_call_counts_only_once_it_is_recorded(_original, _stalls, _operation):
     pass
 
 
-@_replacing(asyncio_order, "_turns_of_body")
+@_replacing(asyncio_order, "_turns_outside_steps")
 def asyncio_orders_tasks_by_their_addresses(_original):
     return None
 
@@ -274,7 +274,7 @@ def repeated_calls_get_the_same_record(_original, _cursor, _name):
 # ---------------------------------------------------------------- the feed
 
 
-@_replacing(FeedWriter, "keep_replayed")
+@_replacing(FeedWriter, "withhold_item")
 def a_replay_repeats_its_items(_original, feed, name, value):
     feed.add(name, value, None, 0)
 
@@ -298,7 +298,7 @@ def items_outside_steps_are_never_discarded(original, feed, step, first, keys):
 
 @_replacing(FeedWriter, "discard_step")
 def only_a_new_run_discards_the_items_of_a_step(original, feed, name):
-    if not feed.paced_until:  # The run has not emitted yet.
+    if not feed.rate_limit_deadline:  # The run has not emitted yet.
         original(feed, name)
 
 
@@ -317,7 +317,7 @@ def markers_discard_the_items_of_earlier_rounds(original, feed, step, _first, ke
     original(feed, step, 1, keys)
 
 
-@_replacing(LoadedRecords, "last_called")
+@_replacing(LoadedRecords, "last_surely_repeated_call")
 def the_items_of_a_skipped_handler_are_final(_original, records):
     numbered = [record for record in records.outcomes if record.note.call_number]
     return max(numbered, key=lambda record: record.note.call_number, default=None)

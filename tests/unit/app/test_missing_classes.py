@@ -71,7 +71,8 @@ class Rollout:
     @contextmanager
     def without(self, name):
         hidden = patch(
-            "raftq.app.durable.failures.exceptions.loaded_classes._namesakes", return_value=[]
+            "raftq.app.durable.failures.exceptions.loaded_classes._classes_with_same_qualname",
+            return_value=[],
         )
         with hidden, patch.object(self.cards, name, None):
             yield

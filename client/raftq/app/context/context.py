@@ -770,7 +770,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         return journal.attempt.current_step if journal else None
 
     @property
-    def _turns_of_body(self) -> Turns | None:
+    def _turns_outside_steps(self) -> Turns | None:
         """The scheduler of a durable task's async operations, or None in a step or in sync code."""
         journal = None if self._run is None else self._run._journal
         if journal is None or self._running_step or running_loop() is None:
@@ -785,7 +785,9 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     def _note_enqueue(self) -> None:
         if (run := self._run) is not None and (journal := run._journal) is not None:
             has_steps = run.has_steps or journal.recorder.has_new_steps
-            repeated_enqueues.check_enqueue(journal.attempt, journal.state, has_steps=has_steps)
+            repeated_enqueues.warn_if_outside_step(
+                journal.attempt, journal.state, has_steps=has_steps
+            )
 
     def _note_lost_data(self, text: str) -> None:
         """Show on the task's page that a value was stored incompletely. This is thread-safe.

@@ -23,7 +23,7 @@ class StepOptions:
         with self._journal.boundary:
             steps, driver = self._journal.steps, self._journal.blocking_driver
             call = steps.prepare(driver, name, (function, args, kwargs), self._policy)
-            return cast(R, call.value(run_blocking(steps.run(call))))
+            return cast(R, call.value(run_blocking(steps.replay_or_perform(call))))
 
     @overload
     async def astep(
@@ -40,4 +40,4 @@ class StepOptions:
         with self._journal.boundary:
             steps, driver = self._journal.steps, self._journal.async_driver()
             call = steps.prepare(driver, name, (function, args, kwargs), self._policy)
-            return call.value(await steps.run(call))
+            return call.value(await steps.replay_or_perform(call))

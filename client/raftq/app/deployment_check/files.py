@@ -296,11 +296,11 @@ def _only_classes(error: Error) -> Error:
         return value if value is None or name == "__suppress_context__" else Opaque()
 
     return Error(
-        [replace(kind, members=dict.fromkeys(kind.members, Opaque())) for kind in error.classes],
+        [replace(kind, members=dict.fromkeys(kind.members, Opaque())) for kind in error.mro],
         {name: hidden(name, value) for name, value in error.state.items()},
         dict.fromkeys(error.texts, HIDDEN),
         [*map(_only_classes, error.members)],
-        line_errors=Opaque(),
+        pydantic_errors=Opaque(),
     )
 
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from raftq.app.deployment_check import patch_checks
 from raftq.app.deployment_check.records import Sandbox, TaskRecords, possible_endings
 from raftq.app.durable.drivers import step_calls
-from raftq.app.durable.run.divergence import check_nothing_skipped
+from raftq.app.durable.run.divergence import diverge_if_records_skipped
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.errors import Suspended, UnknownTaskName, UnreadableResult
 from raftq.app.errors.frozen import contextmanager
@@ -334,7 +334,7 @@ class _DryRun:
             self._journal.added_signals.diverge_if_signal_not_awaited(ending, called.signals)
         self._compare_waits(pending, called)
         self._fate = "may die"  # Not "would die": it may call the skipped records after its wait.
-        check_nothing_skipped(self._state, self._cursor, f"reached its wait {pending.name!r}")
+        diverge_if_records_skipped(self._state, self._cursor, f"reached its wait {pending.name!r}")
         self._check_new_operations()
         self._state.abandon_run("the replay has reached the task's wait")
 
@@ -346,7 +346,7 @@ class _DryRun:
         """
         for operation in list(self._calls.open):
             if operation.loaded_record is None and not operation.note.is_nested_or_threaded:
-                self._journal.repeated_work.check_new_operation(operation)
+                self._journal.repeated_work.check_and_mark_if_inserted(operation)
                 if operation.note.is_inserted:
                     self._report.add("late", f"would run {operation.name!r} late")
 

@@ -227,7 +227,7 @@ class StepJournal:
         if stored.signals and not self.attempt.is_deployment_check:
             stored = await self._start_repair_if_requested(stored)
         self.records.load(stored, version)
-        self.cursor.rewind()
+        self.cursor.reset_to_loaded_records()
         self.patches.reset()
         self.outbox.load(self.records)
         self.failures.load(stored.failures)
@@ -254,7 +254,7 @@ class StepJournal:
         a suspension, until a worker with that code runs the task.
         """
         if missing := missing_code(self.records, stages):
-            self.state.needed_code_description = missing.code
+            self.state.needed_code_description = missing.needed_code_description
             self._repair.postpone_if_pending()  # This code could not check a repair either.
             self.state.keep_first_divergence(missing.reason)
             self.state.raise_fatal(InvalidStep(missing.reason))
@@ -336,6 +336,6 @@ class StepJournal:
         drop_tracebacks(
             [self.state.fatal_error, stop_error, *self._signal_values.errors_by_wait_name.values()]
         )
-        self.failures.release()
+        self.failures.drop_frames()
         self.attempt.context = None
         self._repair.release()

@@ -117,7 +117,7 @@ class FeedBuffer:
                 del self.entries[:count]
                 self.confirmed = position
 
-    def take_reply(self, reply: SettledTask, last_position: int) -> RaftqError | None:
+    def apply_reply(self, reply: SettledTask, last_position: int) -> RaftqError | None:
         """Confirm the batch that ends at `last_position`, or return why the cluster rejected it."""
         if not reply.error_code:
             self.confirm(last_position)
@@ -125,10 +125,10 @@ class FeedBuffer:
         reason = reply.error_message or reply.error_code
         error = error_from_code(reply.error_code, f"the cluster rejected feed items: {reason}", {})
         if not isinstance(error, OUTAGE):  # After an outage, the batch is sent again.
-            self.reject(error)
+            self.drop_all_with_error(error)
         return error
 
-    def reject(self, error: RaftqError) -> None:
+    def drop_all_with_error(self, error: RaftqError) -> None:
         """Drop all entries, because they can never be written. The first error is kept."""
         with self.lock:
             self.error = self.error or error
@@ -143,7 +143,7 @@ class FeedBuffer:
         end_position = self.position  # Entries that are added meanwhile must not prolong the loop.
         while self.confirmed < end_position and (pending := self.next_batch()) is not None:
             (reply,) = await client.emit([pending.batch])
-            if (error := self.take_reply(reply, pending.last_position)) is not None:
+            if (error := self.apply_reply(reply, pending.last_position)) is not None:
                 raise error
         if self.error is not None:  # An earlier or a concurrent request was rejected.
             raise self.error

@@ -289,7 +289,7 @@ class InlineControl:
         self._runs[0]._feed = buffer
         while (pending := buffer.next_batch()) is not None:
             batch, last_position = pending
-            error = buffer.take_reply(self._cluster.write_feed(batch), last_position)
+            error = buffer.apply_reply(self._cluster.write_feed(batch), last_position)
             if error is not None:  # The buffer keeps a rejection, or the batch after an outage.
                 return
 

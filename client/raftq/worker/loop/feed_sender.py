@@ -121,7 +121,7 @@ class _GroupSender:
         for feed in feeds:
             buffer = feed.buffer
             if buffer.token not in self._leases:
-                buffer.reject(LeaseLost("the lease has ended"))
+                buffer.drop_all_with_error(LeaseLost("the lease has ended"))
             if buffer.error is not None:
                 self._feeds.pop(buffer.token, None)
             elif buffer.entries and (batch := buffer.next_batch()) is not None:
@@ -137,13 +137,13 @@ class _GroupSender:
             return
         except RaftqError as error:
             if len(batches) == 1:
-                batches[0][0].buffer.reject(error)
+                batches[0][0].buffer.drop_all_with_error(error)
                 return
             for batch in batches:  # One invalid batch must not fail the other attempts.
                 await self._send([batch])
             return
         for (feed, _, position), reply in zip(batches, replies, strict=True):
-            problem = feed.buffer.take_reply(reply, position)
+            problem = feed.buffer.apply_reply(reply, position)
             if isinstance(problem, LeaseLost):
                 if (held := self._leases.get(feed.buffer.token)) is not None:
                     self._leases.lose(held, problem.code)

@@ -113,7 +113,7 @@ class AddedSignals:
 
     def _unused_results_oldest_first(self) -> list[RecordedStep]:
         """Return the recorded results whose names no call of this run has used."""
-        results = self._cursor.unreceived_results()
+        results = self._cursor.next_value_of_each_name()
         unused = [result for result in results if not self._calls.is_reserved(result.name)]
         return sorted(unused, key=lambda result: result.position)
 

@@ -34,7 +34,7 @@ _NEXT_STAGE: Final = {PatchStage.ACTIVE: PatchStage.RETIRED, PatchStage.RETIRED:
 class MissingCode(NamedTuple):
     """Why this worker's code cannot continue a task, and which code can."""
 
-    code: str
+    needed_code_description: str
     """The declaration that resumes the task."""
     reason: str
 

@@ -87,7 +87,7 @@ class MissingClasses:
         if error is None:
             return False
         step_failures = self._failures.received
-        return verdict.decide(error, step_failures, self._contexts, is_strict=True).is_final
+        return verdict.decide(error, step_failures, self._contexts, is_strict=True).ends_task
 
     @property
     def is_continuing_earlier_wait(self) -> bool:
@@ -104,7 +104,7 @@ class MissingClasses:
         match = _SINCE.match(self._recorder.earlier_divergence)
         return datetime.fromisoformat(match[1]) if match else None
 
-    def stop_if_missing(self) -> None:
+    def suspend_if_class_is_missing(self) -> None:
         """If this run lacks an exception class, suspend the task so that any worker tries again.
 
         Once the task has waited for too long, this does nothing, and the run's failure stands.

@@ -155,7 +155,7 @@ class NewerCode:
         """
         if self._state.fatal_error is None and not self._patches.is_in_trial:
             return False
-        if not self._patches.start_next_trial():
+        if not self._patches.start_next_trial_if_any():
             return False
         self._state.divergence = None  # Do not report to operators what the trial may resolve.
         self._state.stop_unless_stopped(NEXT_TRIAL)
@@ -183,14 +183,14 @@ class NewerCode:
     def _suspend_for(self, needed_code: str) -> None:
         """Suspend the task, so that a worker that has the needed code can take it."""
         self._state.is_waiting_for_other_code = True
-        wait = self._wait_for(needed_code)
+        wait = self._new_wait_for(needed_code)
         self._state.stop_unless_stopped(Stop(f"the task needs {needed_code}", wait))
 
     def _warn_code_is_needed(self, needed_code: str, cause: BaseException) -> None:
         text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
         self._attempt.warn("newer_code_needed", needs=needed_code, error=text, advice=_NEWER_ADVICE)
 
-    def _wait_for(self, needed_code: str) -> WaitItem:
+    def _new_wait_for(self, needed_code: str) -> WaitItem:
         """Return the wait with which to suspend a task that needs newer code.
 
         That is a backoff, after which any worker tries again, unless an operator has asked that

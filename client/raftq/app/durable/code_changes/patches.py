@@ -98,7 +98,7 @@ class Patches:
                 "does not call; call it in the task itself"
             )
 
-    def annotate(self, operation: DurableOperation) -> None:
+    def store_answers_with(self, operation: DurableOperation) -> None:
         """Put the results of `run.patched` into an operation's note, and queue any new markers."""
         self._rules.record_answers_with(operation)
 
@@ -125,7 +125,7 @@ class Patches:
     # ------------------------------------------------------------ trials of undeclared patches
 
     @property
-    def has_missed_unfinished_steps(self) -> bool:
+    def should_try_other_branch(self) -> bool:
         """Whether a guessed branch has skipped unfinished steps, which the other branch may call.
 
         Only the branches of undeclared patches are guessed.
@@ -139,7 +139,7 @@ class Patches:
         rules = self._rules
         return isinstance(rules, UndeclaredPatches) and rules.is_in_trial
 
-    def start_next_trial(self) -> bool:
+    def start_next_trial_if_any(self) -> bool:
         """Store other results of `run.patched` for the next replay, and return whether it did."""
         if not isinstance(self._rules, UndeclaredPatches):
             return False  # The answers of declared patches are known, and not guessed.

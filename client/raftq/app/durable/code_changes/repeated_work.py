@@ -39,7 +39,7 @@ class RepeatedWorkGuard:
         self._cursor: Final = cursor
         self._patches: Final = patches
 
-    def check_new_operation(self, operation: DurableOperation) -> None:
+    def check_and_mark_if_inserted(self, operation: DurableOperation) -> None:
         """Diverge if a new operation may redo what the task did before its code was changed.
 
         If the operation was inserted before recorded steps, this also sets `Note.is_inserted`.
@@ -78,8 +78,8 @@ class RepeatedWorkGuard:
 
         The answer for an undeclared patch can be a guess. The other branch may call that step.
         """
-        if self._patches.has_missed_unfinished_steps:
-            has_chosen_other_answers = self._patches.start_next_trial()
+        if self._patches.should_try_other_branch:
+            has_chosen_other_answers = self._patches.start_next_trial_if_any()
             if has_chosen_other_answers:
                 self._state.stop_and_unwind(NEXT_TRIAL)
 

@@ -67,7 +67,7 @@ class DryRunEnd:
             return True
         # The first dry run replays the real records, so a fatal error is the task's own. In the
         # second one it is a result: the task diverges without the hidden failures.
-        return self._repair.is_survey and self._state.fatal_error is not None
+        return self._repair.is_first_dry_run and self._state.fatal_error is not None
 
     def _repeat_later_or_drop_repair(self, error: BaseException | None) -> None:
         """End an incomplete dry run like any other run, and drop the repair if the attempt fails.
@@ -82,7 +82,7 @@ class DryRunEnd:
     def _evaluate(self, error: BaseException | None) -> None:
         """Act on the result of a dry run that has reached its end."""
         self._state.lost_order = None  # A changed order is harmless, because no step has run.
-        if self._repair.is_survey:
+        if self._repair.is_first_dry_run:
             self._finish_first_dry_run(error)
         else:
             self._finish_second_dry_run()
@@ -101,10 +101,10 @@ class DryRunEnd:
             return
         progress = RepairProgress(
             self._request.progress.request,
-            hidden=choice.positions_to_hide,
-            withdrawn=choice.positions_to_withdraw,
+            hidden_positions=choice.positions_to_hide,
+            withdrawn_positions=choice.positions_to_withdraw,
             can_continue=can_continue,
-            calls=calls.name_digests(),
+            call_name_digests=calls.name_digests(),
         )
         self._request.save_progress(progress)
         self._state.stop_unless_stopped(END_OF_DRY_RUN)
@@ -122,7 +122,7 @@ class DryRunEnd:
             self._cursor,
             hidden_failures=self._request.hidden_failures(),
             calls=self._repair.observed_calls,
-            first_name_digests=progress.calls,
+            first_name_digests=progress.call_name_digests,
         ).reason_to_reject_repair()
         # This run has replayed altered records, so a fatal error or a divergence is no fault of the
         # task. Neither may be stored, or end the task.

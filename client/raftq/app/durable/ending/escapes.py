@@ -76,13 +76,13 @@ class Escapes:
             if _must_replay_call_again(failure) and failure.stored.name not in except_names
         }
         for stored in list(latest_failure_by_step.values())[-_OTHER_STEPS_MAX:]:
-            self._outbox.withdraw(stored, has_dependents=False)
+            self._outbox.record_as_started(stored)
 
     def record_step_that_raised(self, fatal_error: Exception) -> None:
         """If a step has failed with the run's fatal error, record that for operators to see."""
         for failure in self._failures.held():
             if failure.error is fatal_error:
-                self._outbox.withdraw(failure.stored, has_dependents=False)
+                self._outbox.record_as_started(failure.stored)
 
     def warn_if_handled_step_runs_again(self, verdict: Verdict) -> None:
         """Warn if the retry runs a step again, although the task has acted on its failure.

@@ -51,7 +51,7 @@ class FinalStops:
         # An earlier run that came to the last resort has already ruled out the first two.
         if not self._missing_classes.is_continuing_earlier_wait:
             self._newer_code.stop_if_replay_failed(error)
-        self._missing_classes.stop_if_missing()
+        self._missing_classes.suspend_if_class_is_missing()
 
     def _cancellation_or_upgrade_stop(self, error: BaseException) -> Stop | None:
         """Return the stop for an error that means "cancelled" or "the nodes are too old"."""

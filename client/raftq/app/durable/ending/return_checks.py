@@ -11,7 +11,7 @@ from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
-from raftq.app.durable.run.divergence import check_nothing_skipped
+from raftq.app.durable.run.divergence import diverge_if_records_skipped
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.durable.run.state import RunState
 from raftq.app.errors import InvalidStep, Suspended
@@ -56,7 +56,7 @@ class ReturnChecks:
         if self._attempt.is_strict:
             await self._wait_for_subtasks_to_replay(driver)
         with suppress(InvalidStep):  # It is stored as the run's fatal error, and raised later.
-            check_nothing_skipped(self._state, self._cursor, "returned")
+            diverge_if_records_skipped(self._state, self._cursor, "returned")
 
     def _end_run_if_unfinished_steps_were_skipped(self) -> None:
         """End the run if it has left out a step that an earlier run started."""

@@ -103,7 +103,7 @@ class RunEnd:
         self._state.mark_function_ended(has_failed=error is not None)
         if self._driver.turns is None:  # Only an async task waits for concurrent operations.
             return
-        self._driver.turns.release_all()  # Wake the operations that wait for their turn.
+        self._driver.turns.wake_all()  # Wake the operations that wait for their turn.
         stop = self._state.stop
         if is_interrupt(error) or (stop is not None and stop.is_abandoned):
             return  # The run must end now, or may record nothing more.
@@ -136,7 +136,7 @@ class RunEnd:
         """Send which steps and waits a retry repeats, after the task's function has raised."""
         last_step = self._calls.last_received_step
         self._apply_verdict(error)
-        self._signal_values.advise_and_mark_escaped(last_step)
+        self._signal_values.on_attempt_failed(last_step)
         await self._send_records(name_of_escaped_wait(last_step, error))
 
     def _apply_verdict(self, error: BaseException) -> None:
@@ -145,7 +145,7 @@ class RunEnd:
         # An `@app.durable` that caught its time limit and ran a step, such as a refund, is not
         # retried: the retry would continue the work that it has just undone.
         has_handled_time_limit = self._attempt.is_strict and self._state.has_stepped_after_limit
-        self._run._is_final = verdict.is_final or has_handled_time_limit
+        self._run._is_final = verdict.ends_task or has_handled_time_limit
         self._escapes.warn_if_handled_step_runs_again(verdict)
         self._escapes.explain_if_step_stays_failed(verdict, error)
         self._escapes.withdraw_failures(verdict)

@@ -115,7 +115,7 @@ class CauseSearch:
                 trail.step_failures += self._operations_cancelled_with(error)
             else:  # Other code has raised it, so continue with the exception that led to it.
                 handled = handled_exception(error, self._received, self._saved_exceptions)
-                if (predecessor := _replaced_by(error, handled)) is not None:
+                if (predecessor := _predecessor_of(error, handled)) is not None:
                     pending += leaves(predecessor)
                     trail.handled_exceptions.append(handled)
             if _is_interruption(error) or isinstance(error, _OPERATION_ERRORS):
@@ -199,7 +199,7 @@ def _is_uncaught_cancellation(failure: StepFailure) -> bool:
     return failure.is_cancellation and task is not None and task.cancelled()
 
 
-def _replaced_by(error: BaseException, context: BaseException | None) -> BaseException | None:
+def _predecessor_of(error: BaseException, context: BaseException | None) -> BaseException | None:
     """Return the exception that has led to `error`: its `__cause__`, or else `context`.
 
     An error of an operation has none. Suppose that the handler of the failed step "pay" waits for a

@@ -73,7 +73,7 @@ def rebuild(
     with suppress(Exception), internal_access():
         uncompressed = zlib.decompressobj().decompress(record, _UNCOMPRESSED_BYTES_MAX)
         error = _decoder.decode(uncompressed)
-        class_name = error.classes[0].name
+        class_name = error.mro[0].name
         name_to_report = str(class_name)
         short_name = class_name.qualname.rpartition(".")[2]
         try:

@@ -79,7 +79,7 @@ class Failures:
         """The number of the next failure. Unlike `received`, it also counts dropped failures."""
         self._recent_errors: Final = deque[BaseException](maxlen=_RECENT_ERRORS_MAX)
         """Kept to drop their tracebacks later. `received` lacks retried and dropped failures."""
-        self.periods: Final[dict[int, tuple[float, float]]] = {}
+        self.period_by_position: Final[dict[int, tuple[float, float]]] = {}
         """By position, when the new failures of this run began and ended."""
 
     def load(self, recorded: Sequence[FailedStep]) -> None:
@@ -93,7 +93,7 @@ class Failures:
         Raises:
             InvalidStep: The task has reached its limit of failures.
         """
-        self.drop_inner(operation)  # This failure replaces those of the steps nested in it.
+        self.drop_nested(operation)  # This failure replaces those of the steps nested in it.
         with self._lock:
             if self._is_full:
                 # This frees a slot, so that a loop that polls one step can continue. It loses only
@@ -178,7 +178,10 @@ class Failures:
     def _remember_period_if_started(self, operation: DurableOperation, position: int) -> None:
         """Remember when a failed operation began and ended, if it has really run."""
         if operation.has_started:
-            self.periods[position] = operation.began_at, operation.ended_at or time.monotonic()
+            self.period_by_position[position] = (
+                operation.began_at,
+                operation.ended_at or time.monotonic(),
+            )
 
     @property
     def _is_full(self) -> bool:
@@ -210,7 +213,7 @@ class Failures:
                 failure.is_recorded = True
             self._held = [failure for failure in self._held if not failure.is_recorded]
 
-    def drop_inner(self, outer: DurableOperation) -> None:
+    def drop_nested(self, outer: DurableOperation) -> None:
         """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
         if self._held:
             with self._lock:
@@ -223,11 +226,11 @@ class Failures:
         for failure in failures:
             self._held.remove(failure)
             self.received.remove(failure)
-            self.periods.pop(failure.stored.position, None)
+            self.period_by_position.pop(failure.stored.position, None)
             self._stored_count -= 1
             self._stored_bytes -= _bytes_of(failure.stored)
 
-    def release(self) -> None:
+    def drop_frames(self) -> None:
         """Drop the references to the frames and asyncio tasks of a run that has ended."""
         drop_tracebacks([*self._recent_errors, *(failure.error for failure in self.received)])
         for failure in self.received:

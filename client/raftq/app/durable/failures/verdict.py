@@ -55,7 +55,7 @@ class Verdict:
     """A failure has several if it has escaped as several members of an exception group."""
 
     @property
-    def is_final(self) -> bool:
+    def ends_task(self) -> bool:
         """Whether the task is dead, by a decision or because a step has used up its own tries."""
         # These steps would run again, unless they have reached `run.options(max_attempts=…)`.
         failures_to_retry = self._failures_with(Decision.RERUN_STEP)

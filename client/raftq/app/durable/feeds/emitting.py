@@ -140,7 +140,7 @@ class Emitter:
         if state.has_function_ended and not self._attempt.is_in_task_function:
             raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
         if self._feed.is_replaying:
-            writer.keep_replayed(name, stored)  # An earlier run has probably sent it.
+            writer.withhold_item(name, stored)  # An earlier run has probably sent it.
             return False
         writer.add(name, stored, step=None, call_number=self._feed.call_number)
         return True
@@ -198,7 +198,7 @@ class Emitter:
 
     def _check_may_emit_in(self, step: DurableOperation) -> None:
         """Raise InvalidStep if a step is a SQL transaction, or has ended."""
-        is_sql_step = step.settle_transaction is not None
+        is_sql_step = step.resolve_interruption is not None
         if is_sql_step:
             raise InvalidStep(
                 f"step {step.name!r} is a transaction, which cannot include feed items: return the "

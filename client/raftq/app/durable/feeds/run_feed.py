@@ -61,7 +61,7 @@ class RunFeed:
         Args:
             end_position: The position of the feed's last entry, or 0 if it has none.
         """
-        last_record = records.last_called()
+        last_record = records.last_surely_repeated_call()
         self._record_ending_replay = last_record
         self.call_number = last_record.note.call_number if last_record else 0
         is_feed_empty = end_position == 0

@@ -84,7 +84,7 @@ class FeedWriter:
     ) -> None:
         self.buffer: Final = FeedBuffer(attempt.token, position)
         self.latest_size_by_name: Final = dict(latest_size_by_name)
-        self.paced_until = 0.0
+        self.rate_limit_deadline = 0.0
         """The `time.monotonic` time by which the rate limit allows all items so far."""
         self._control: Final = attempt.control
         self._latest_total_bytes = sum(latest_size_by_name.values())
@@ -104,7 +104,7 @@ class FeedWriter:
 
     def seconds_ahead_of_rate_limit(self) -> float:
         """Return how long the task must pause to meet the rate limit. It may be negative."""
-        return self.paced_until - time.monotonic()
+        return self.rate_limit_deadline - time.monotonic()
 
     def bytes_ahead_of_rate_limit(self) -> float:
         """Return how much more the task has emitted than the rate limit allows by now."""
@@ -207,12 +207,12 @@ class FeedWriter:
 
         After a quiet period the item counts as sent up to `_BURST_SECONDS` ago, to allow a burst.
         """
-        started_at = max(self.paced_until, time.monotonic() - _BURST_SECONDS)
-        self.paced_until = started_at + size_bytes / limits.FEED_BYTES_PER_SECOND_MAX
+        started_at = max(self.rate_limit_deadline, time.monotonic() - _BURST_SECONDS)
+        self.rate_limit_deadline = started_at + size_bytes / limits.FEED_BYTES_PER_SECOND_MAX
 
     # ------------------------------------------------------------ replays
 
-    def keep_replayed(self, name: str, value: bytes) -> None:
+    def withhold_item(self, name: str, value: bytes) -> None:
         """Withhold an item that a replay emits, because an earlier run has probably sent it.
 
         It is dropped if a recorded call follows, and sent if the replay skips its records instead.

@@ -8,7 +8,7 @@ from raftq.app.durable.run.state import RunState
 _ADVICE: Final = "every replay enqueues this again; use run.spawn, run.follow_up or a step"
 
 
-def check_enqueue(attempt: DurableAttempt, state: RunState, *, has_steps: bool) -> None:
+def warn_if_outside_step(attempt: DurableAttempt, state: RunState, *, has_steps: bool) -> None:
     """Warn if a task that may be replayed enqueues outside of a step, as each replay would too."""
     may_be_replayed = has_steps or attempt.is_strict
     is_outside_steps = attempt.current_step is None

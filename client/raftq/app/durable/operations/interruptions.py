@@ -38,7 +38,9 @@ class Interruptions:
         self._failures: Final = failures
         self._outbox: Final = outbox
 
-    def handle(self, driver: StepDriver, operation: DurableOperation, error: BaseException) -> None:
+    def hold_unless_run_ends(
+        self, driver: StepDriver, operation: DurableOperation, error: BaseException
+    ) -> None:
         """Keep an interruption as the operation's failure, unless it ends the run.
 
         For example, `asyncio.timeout` cancels a step, and the task catches that and continues. A

@@ -6,7 +6,7 @@ from typing import Any, Final
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.operations.children import Children
 from raftq.app.durable.operations.signal_waits import ReceivedSignal, SignalWaits
-from raftq.app.durable.operations.waits import Timeout, Waits, expiry
+from raftq.app.durable.operations.waits import Timeout, Waits, parse_timeout
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.state import RunState
@@ -46,7 +46,7 @@ class Joins:
         task_ids = self._children.awaited_ids(name, jobs)
         joined_ids = self._children.joined_ids
         unjoined_ids = [task_id for task_id in task_ids if task_id not in joined_ids]
-        timeout_ms, until_ms = expiry(timeout)
+        timeout_ms, until_ms = parse_timeout(timeout)
         item = WaitItem(self._attempt.token, name, timeout_ms, until_ms, tasks=unjoined_ids)
         # A recorded wait is replayed even with nothing left to join, or it would look skipped.
         if unjoined_ids or self._cursor.has_record_to_replay(name):
@@ -89,7 +89,7 @@ class Joins:
         if not (signals or jobs):
             raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
         task_ids = self._children.awaited_ids(name, jobs)
-        timeout_ms, until_ms = expiry(timeout)
+        timeout_ms, until_ms = parse_timeout(timeout)
         item = WaitItem(  # With `is_first`, one finished job ends the wait instead of all of them.
             self._attempt.token, name, timeout_ms, until_ms, signals, task_ids, is_first=True
         )

@@ -61,7 +61,7 @@ class Opener:
         """
         self._state.raise_if_ending()
         operation = self._create_operation(driver, name, note)
-        self._patches.annotate(operation)
+        self._patches.store_answers_with(operation)
         record = operation.loaded_record
         if record is None:
             self._remember_older_code_records(operation)

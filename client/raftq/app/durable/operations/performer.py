@@ -18,7 +18,7 @@ from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.repair.dry_run import Repair
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
-from raftq.app.durable.run.divergence import check_nothing_skipped
+from raftq.app.durable.run.divergence import diverge_if_records_skipped
 from raftq.app.durable.run.operation import DurableOperation, Outcome, Perform
 from raftq.app.durable.run.state import RunState
 from raftq.app.errors import InvalidStep
@@ -79,9 +79,9 @@ class Performer:
         self._check_for_divergence(operation)
         self._announce_new_operation(operation)
         if self._may_have_something_to_record(operation):
-            await self._record_seen_failures(driver, operation)
+            await self._record_caught_failures(driver, operation)
 
-        self._calls.begin(operation)
+        self._calls.mark_started(operation)
         result = await _perform_and_catch(operation, perform)
         operation.ended_at = time.monotonic()
         operation.is_running = False
@@ -105,24 +105,24 @@ class Performer:
 
     def _stop_dry_run(self, operation: DurableOperation) -> NoReturn:
         """Stop a dry run of `raftq task repair`, which must not begin a new operation."""
-        # The first dry run, the survey, replays the records as they are, and so must repeat every
+        # The first dry run replays the records as they are, and so must repeat every
         # call. The second hides some failures, precisely to see which calls are then missing.
-        if self._repair.is_survey:
+        if self._repair.is_first_dry_run:
             self._diverge_if_records_skipped(operation)
-        self._repair.halt(self._calls.open)
+        self._repair.end_dry_run(self._calls.open)
 
     def _check_for_divergence(self, operation: DurableOperation) -> None:
         """Report a divergence if a new operation skips recorded work, or would repeat it."""
         if operation.note.is_nested_or_threaded:
             return  # Such a call has no fixed place among the records.
         self._diverge_if_records_skipped(operation)
-        self._repeated_work.check_new_operation(operation)
+        self._repeated_work.check_and_mark_if_inserted(operation)
 
     def _diverge_if_records_skipped(self, operation: DurableOperation) -> None:
         """Diverge if, for example, the task reaches a new "ship" before the recorded "charge"."""
         if self._cursor.uncalled_required:
             event = f"reached the new step {operation.name!r}"
-            check_nothing_skipped(self._state, self._cursor, event)
+            diverge_if_records_skipped(self._state, self._cursor, event)
 
     def _announce_new_operation(self, operation: DurableOperation) -> None:
         """Notify `raftq replay` and the feed of `emit` that the task has reached new work."""
@@ -135,7 +135,9 @@ class Performer:
         """Return whether failures or unsent records precede an operation, which is rare."""
         return operation.failure_count_at_call > 0 or self._recorder.has_unsent_records
 
-    async def _record_seen_failures(self, driver: StepDriver, operation: DurableOperation) -> None:
+    async def _record_caught_failures(
+        self, driver: StepDriver, operation: DurableOperation
+    ) -> None:
         """Record the failures that the task has caught, and send the outbox along with them.
 
         If the task catches a failed "ship" and calls "refund", every replay must see "ship" fail.
@@ -182,7 +184,7 @@ class Performer:
 
     def _advance_cursor(self, operation: DurableOperation) -> None:
         """Move the cursor past an outcome that the task receives, and past its failed tries."""
-        self._cursor.on_received(operation.position, operation.note)
+        self._cursor.advance_to_position(operation.position, operation.note)
         self._cursor.consume_records(operation.name)
 
 

@@ -12,7 +12,7 @@ from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
-from raftq.app.durable.run.divergence import check_arguments
+from raftq.app.durable.run.divergence import diverge_if_arguments_differ
 from raftq.app.durable.run.operation import DurableOperation, Outcome
 from raftq.app.durable.run.state import RunState
 from raftq.app.durable.run.stops import Stop
@@ -58,7 +58,7 @@ class RecordReplayer:
         self._state.raise_if_stopped()
         if record.is_cancellation:  # Had this run cancelled it too, the `await` would have raised.
             self._stop_at_missing_cancellation(record)
-        check_arguments(self._state, operation, record)
+        diverge_if_arguments_differ(self._state, operation, record)
         if self._attempt.deployment_observer is not None:  # This is a check by `raftq replay`.
             self._attempt.deployment_observer(operation)
         if before_return is not None:
@@ -78,7 +78,7 @@ class RecordReplayer:
 
     def _advance_cursor(self, record: StepRecord) -> None:
         """Move the cursor past a record, and report it if a later record has returned before it."""
-        overtaking_record = self._cursor.receive(record)
+        overtaking_record = self._cursor.advance_and_find_overtaker(record)
         if overtaking_record is not None:
             self._report_changed_order(record, overtaking_record)
         self._cursor.consume_records(record.name)

@@ -47,7 +47,7 @@ class OperationRunner:
         self._performer: Final = performer
         self._interruptions: Final = interruptions
 
-    async def run(
+    async def replay_or_perform(
         self,
         driver: StepDriver,
         name: str,
@@ -55,7 +55,7 @@ class OperationRunner:
         note: Note,
         *,
         perform: Perform,
-        settle_transaction: SettleTransaction | None = None,
+        resolve_interruption: SettleTransaction | None = None,
         find_substitute: Callable[[], str | None] | None = None,
         before_return: BeforeReturn | None = None,
     ) -> Outcome:
@@ -66,7 +66,7 @@ class OperationRunner:
             kinds: The kinds of record that this call can make, such as SLEEP for a sleep.
             note: What is stored with the outcome for later replays.
             perform: Does the operation's own work if it is new.
-            settle_transaction: For a SQL step. After an interruption, it finds out whether the
+            resolve_interruption: For a SQL step. After an interruption, it finds out whether the
                 step has committed, and stops the run if so.
             find_substitute: For a signal wait without a record. It returns the name under which
                 code with other signals has recorded the wait, if any.
@@ -77,8 +77,8 @@ class OperationRunner:
         try:
             record = operation.loaded_record
             if record is None:
-                if settle_transaction is not None:
-                    self._watch_transaction(operation, settle_transaction)
+                if resolve_interruption is not None:
+                    self._watch_transaction(operation, resolve_interruption)
                 await self._wait_for_cancelled_transactions(operation)
                 record = await self._opener.wait_to_begin_or_adopt_record(
                     driver, operation, find_substitute
@@ -91,17 +91,17 @@ class OperationRunner:
         except GeneratorExit:
             raise  # The coroutine is being closed, so it must not await anything.
         except BaseException as interruption:  # A step's own failure is returned, not raised.
-            if operation.settle_transaction is not None:  # It is a new SQL step.
-                await operation.settle_transaction(operation)
-            self._interruptions.handle(driver, operation, interruption)
+            if operation.resolve_interruption is not None:  # It is a new SQL step.
+                await operation.resolve_interruption(operation)
+            self._interruptions.hold_unless_run_ends(driver, operation, interruption)
             raise
         finally:
             self._close(driver, operation, outcome)
 
     def _watch_transaction(self, step: DurableOperation, settle: SettleTransaction) -> None:
         """Register a new SQL step, so that an interruption first finds out if it has committed."""
-        step.settle_transaction = settle
-        self._calls.add_transaction(step)
+        step.resolve_interruption = settle
+        self._calls.watch_sql_step(step)
 
     async def _wait_for_cancelled_transactions(self, operation: DurableOperation) -> None:
         """Delay a new operation until it is known whether cancelled SQL steps have committed.
@@ -109,7 +109,7 @@ class OperationRunner:
         For example, a timeout cancels the SQL step "debit", and the handler calls "refund". If
         "debit" has not committed, it ends with a failure while "refund" waits here.
         """
-        while self._calls.follows_cancelled_transaction(operation):
+        while self._calls.must_wait_for_cancelled_transaction(operation):
             await asyncio.sleep(POLL_SECONDS)
             # Only the failures that precede a call are recorded before it begins. Treat the call as
             # made just now, so that they include the failure of "debit".
@@ -126,7 +126,7 @@ class OperationRunner:
         self._calls.close(operation, outcome)
         self._sleep_races.on_outcome(operation, outcome)
         # The cycle is: operation -> this bound method -> SQL transaction -> operation.
-        operation.settle_transaction = None
+        operation.resolve_interruption = None
         if driver.turns is not None:  # Only an async call has a turn and an asyncio task.
             driver.turns.on_ended(operation)
             # The cycle is: operation -> asyncio task -> its exception or context -> operation.

@@ -68,7 +68,7 @@ class SignalValues:
             return DecodedValue(value_type.decode(record.value, "signal", record.signal))
         except UnreadableResult as error:
             may_skip = self._may_skip_malformed(record, has_skipped_a_signal=has_skipped_a_signal)
-            if may_skip and await self._has_readable(driver, names, value_type):
+            if may_skip and await self._has_valid_unread_signal(driver, names, value_type):
                 self._record_state(record.name, MalformedSignalState.SKIPPED, error)
                 self._attempt.warn("malformed_signal_skipped", step=record.name)
                 return None
@@ -88,7 +88,7 @@ class SignalValues:
         has_later_record = record.position < self._records.last_position
         return has_skipped_a_signal and not has_later_record
 
-    async def _has_readable(
+    async def _has_valid_unread_signal(
         self, driver: StepDriver, names: Sequence[str], value_type: ValueType
     ) -> bool:
         """Return whether an unread signal with one of these names has a value of this type."""
@@ -100,7 +100,7 @@ class SignalValues:
                     return True
         return False
 
-    def advise_and_mark_escaped(self, last_step: RecordedStep | None) -> None:
+    def on_attempt_failed(self, last_step: RecordedStep | None) -> None:
         """After a failed attempt, prepare the recovery from each malformed signal of this run.
 
         Args:

@@ -11,7 +11,7 @@ from msgspec import structs
 from raftq.app.durable.code_changes.added_signals import AddedSignals
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.operations.signal_values import SignalValues
-from raftq.app.durable.operations.waits import Timeout, Waits, expiry
+from raftq.app.durable.operations.waits import Timeout, Waits, parse_timeout
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.state import RunState
@@ -78,7 +78,7 @@ class SignalWaits:
             self._raise_if_cannot_close(timeout)
         name = self._generate_name(signals) if step is None else self._attempt.checked_name(step)
         item_class = ClosingWaitItem if is_closing else WaitItem
-        item = item_class(self._attempt.token, name, *expiry(timeout), signals=signals)
+        item = item_class(self._attempt.token, name, *parse_timeout(timeout), signals=signals)
         received = await self.receive(driver, item, annotation, is_named=step is not None)
         assert isinstance(received, ReceivedSignal)  # Only `run.first` can end with a job.
         return received

@@ -109,7 +109,7 @@ class Spawns:
     ) -> Awaitable[Outcome]:
         """Replay the record of the step `name`, or enqueue the spawn's tasks if it has none."""
         enqueue = partial(self._enqueue_and_record, driver, spawn)
-        return self._runner.run(driver, name, _KINDS, spawn.note(), perform=enqueue)
+        return self._runner.replay_or_perform(driver, name, _KINDS, spawn.note(), perform=enqueue)
 
     async def _enqueue_and_record(
         self, driver: StepDriver, spawn: DraftedSpawn, step: DurableOperation

@@ -68,14 +68,14 @@ class StepRetries:
         await self._record_failed_try(driver, step, error, text_prefix)
         self._warn_if_cancellation_is_pending(step)
         backoff = WaitItem(self._attempt.token, step.name, delay_ms, is_backoff=True)
-        await self._suspender.suspend(driver, step, backoff)
+        await self._suspender.suspend_or_receive_signal(driver, step, backoff)
 
     def _warn_if_cancellation_is_pending(self, step: DurableOperation) -> None:
         """Warn that a step's retries keep a graceful cancellation from reaching the task.
 
         Only a wait that the task calls, such as `run.sleep`, raises it. A backoff does not.
         """
-        if self._records.has_pending_cancel:
+        if self._records.has_pending_cancel_request:
             self._attempt.warn("cancel_not_delivered", step=step.name, advice=_CANCEL_ADVICE)
 
     async def _record_failed_try(
@@ -86,7 +86,7 @@ class StepRetries:
         Args:
             text_prefix: Precedes the error's text, as in "try 2 of 5: ".
         """
-        self._failures.drop_inner(step)  # This failure replaces those of the steps nested in it.
+        self._failures.drop_nested(step)  # This failure replaces those of the steps nested in it.
         note = structs.replace(step.note, is_followed_by_retry=True)
         position = self._outbox.next_position()
         failed_try = self._failures.register_failure(step, position, error, note, text_prefix)

@@ -111,7 +111,7 @@ class Steps:
         self._calls.reserve_idempotency_key(name, key_name)
         return record_name
 
-    def run(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
+    def replay_or_perform(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
         """Return the coroutine that replays or performs a step.
 
         It returns an exception instead of raising it, as a coroutine cannot raise StopIteration.
@@ -119,18 +119,20 @@ class Steps:
         function, _args, _kwargs = cast("tuple[Any, object, object]", call.work)
         if type(function) is not SqlStep:
             perform = partial(self._perform_ordinary, call)
-            return self._runner.run(call.driver, call.name, _KINDS, call.note, perform=perform)
+            return self._runner.replay_or_perform(
+                call.driver, call.name, _KINDS, call.note, perform=perform
+            )
 
         # The user has wrapped the function in `transactional(…)`. If such a step is interrupted,
         # raftq must find out whether it has committed before the task sees the interruption.
         transaction = self._create_transaction(call, function)
-        return self._runner.run(
+        return self._runner.replay_or_perform(
             call.driver,
             call.name,
             _KINDS,
             call.note,
             perform=transaction.perform,
-            settle_transaction=transaction.resolve_interruption,
+            resolve_interruption=transaction.resolve_interruption,
         )
 
     def _create_transaction(self, call: StepCall, function: SqlStep) -> Transaction:
@@ -151,7 +153,7 @@ class Steps:
     def idempotency_key(self, step: DurableOperation) -> str:
         """Return a UUID that is the same whenever a step runs, until the task is restarted."""
         original_name = step.note.original_name or step.name
-        return str(uuid5(self._attempt.task_id, f"{self._records.restarts}:{original_name}"))
+        return str(uuid5(self._attempt.task_id, f"{self._records.restart_count}:{original_name}"))
 
     def _perform_ordinary(
         self, call: StepCall, step: DurableOperation

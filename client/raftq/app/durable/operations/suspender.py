@@ -66,7 +66,7 @@ class Suspender:
         self._reader: Final = reader
         self._recorder: Final = recorder
 
-    async def suspend(
+    async def suspend_or_receive_signal(
         self, driver: StepDriver, operation: DurableOperation, item: WaitItem
     ) -> RecordedStep:
         """Suspend the task once no step is running, which raises `Suspended`.
@@ -117,7 +117,7 @@ class Suspender:
         waits = _open_waits(driver, operation, item)
         self._warn_if_all_in_background(item, waits)
         position = self._outbox.next_position()
-        request_for_all = self._combined_request(waits, position)
+        request_for_all = self._request_for_all_waits(waits, position)
         self._warn_if_times_add_up(waits)
         suspension = self._choose_suspension(operation, item, request_for_all, position)
         stop = Stop(f"the task is suspended at {suspension.name!r}", suspension)
@@ -153,7 +153,7 @@ class Suspender:
                 return request_for_all
         return self._recorder.suspension_for(item, operation.note, position)
 
-    def _combined_request(
+    def _request_for_all_waits(
         self, waits: Sequence[DurableOperation], position: int
     ) -> AnyWaitItem | None:
         """Return one request for all open waits, or None if they cannot be combined.

@@ -73,7 +73,7 @@ class Waits:
         if duration is None:
             raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
         name = self._attempt.checked_name(name)
-        item = WaitItem(self._attempt.token, name, *expiry(duration))
+        item = WaitItem(self._attempt.token, name, *parse_timeout(duration))
         is_new_async_sleep = not driver.is_blocking and not self._cursor.has_record_to_replay(name)
         # Warn if the task uses such a sleep as the timeout of a step, which cannot work.
         with self._sleep_races.watching(item) if is_new_async_sleep else nullcontext():
@@ -101,7 +101,7 @@ class Waits:
         """
         self._raise_if_inside_step()
         self._calls.waits[item.name] = item, signal_type  # `raftq replay` reads these.
-        outcome = await self._runner.run(
+        outcome = await self._runner.replay_or_perform(
             driver,
             item.name,
             kinds,
@@ -143,7 +143,7 @@ class Waits:
         """Suspend the task for a wait without a record, unless its signal has already arrived."""
         operation.signal_type = described_type(signal_type)
         self._added_signals.annotate_new_wait(operation.note, item)
-        return await self._suspender.suspend(driver, operation, item)
+        return await self._suspender.suspend_or_receive_signal(driver, operation, item)
 
     async def _reconcile_with_changed_code(
         self, driver: StepDriver, item: WaitItem, record: StepRecord
@@ -172,7 +172,7 @@ class Waits:
             driver.turns.on_cancel_request()
 
 
-def expiry(timeout: Timeout) -> WaitLimit:
+def parse_timeout(timeout: Timeout) -> WaitLimit:
     """Convert the user's `timeout=`, such as "5s" or a datetime, or raise InvalidStep."""
     if timeout is None:
         return WaitLimit()

@@ -36,7 +36,7 @@ def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
         if options.get("timeout") is not None:
             _suppress_warning_if_polling()
         done, pending = await wait(futures, **options)
-        turns = _turns_of_body()  # An `@app.task` may have become durable during the wait.
+        turns = _turns_outside_steps()  # An `@app.task` may have become durable during the wait.
         if turns is None:
             return done, pending
         _track_wait_for_warnings(turns, done, pending, options.get("return_when"))
@@ -48,7 +48,7 @@ def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
 
 def _suppress_warning_if_polling() -> None:
     """Do not warn about the previous wait's timeout, because a task that waits again is polling."""
-    if (turns := _turns_of_body()) is not None:
+    if (turns := _turns_outside_steps()) is not None:
         turns.suppress_timeout_warning()
 
 
@@ -92,7 +92,7 @@ def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any
 
     @wraps(as_completed)
     def ordered_as_completed(fs: Any, **options: Any) -> Any:
-        if (turns := _turns_of_body()) is None or hasattr(fs, "__await__"):
+        if (turns := _turns_outside_steps()) is None or hasattr(fs, "__await__"):
             return as_completed(fs, **options)  # asyncio raises for a single awaitable.
         distinct = dict.fromkeys(turns.in_repeatable_order(fs))
         futures = [asyncio.ensure_future(awaitable) for awaitable in distinct]
@@ -106,9 +106,9 @@ def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any
     return ordered_as_completed
 
 
-def _turns_of_body() -> Turns | None:
+def _turns_outside_steps() -> Turns | None:
     """Return the current run's `Turns`, or None inside a step or outside of a durable task."""
-    return getattr(current_run.get(), "_turns_of_body", None)
+    return getattr(current_run.get(), "_turns_outside_steps", None)
 
 
 class _OrderedSet(set[Any]):

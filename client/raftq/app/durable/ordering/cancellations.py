@@ -84,7 +84,7 @@ class DeferredCancellations:
         if record.is_cancellation:
             # The original run cancelled it too, so only the order matters. A record that a replay
             # may skip has no fixed order.
-            return record.is_required and self._overtakes(record, next_record)
+            return record.is_required and self._overtakes_earlier_outcome(record, next_record)
         # During a stall, a timeout may have expired only because the replay held the outcome back.
         return self._has_earlier_run_acted_on(record) or is_stalled
 
@@ -92,7 +92,9 @@ class DeferredCancellations:
         """Return whether an earlier run continued after an outcome that no replay may skip."""
         return outcome.is_required and outcome.position <= self._last_position_received_earlier
 
-    def _overtakes(self, cancellation: StepRecord, next_record: StepRecord | None) -> bool:
+    def _overtakes_earlier_outcome(
+        self, cancellation: StepRecord, next_record: StepRecord | None
+    ) -> bool:
         """Return whether a recorded cancellation has come before something that once preceded it.
 
         For example, step a returned, and then a timeout cancelled step b. If that timeout expires

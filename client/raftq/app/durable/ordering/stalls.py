@@ -90,7 +90,7 @@ class Stalls:
             self._open_call_count_of_function -= 1
         self._last_return_at = time.monotonic()
 
-    def annotate_new_outcome(self, operation: DurableOperation) -> None:
+    def store_open_call_in_note(self, operation: DurableOperation) -> None:
         """Store with a new outcome the latest call that followed a timer or I/O and is still open.
 
         For example, while step a runs, a subtask calls step b after `asyncio.sleep(1)`. Then a
@@ -155,7 +155,7 @@ class Stalls:
     def _seconds_left_to_call(self, record: StepRecord) -> float:
         """Return how long to wait for a record's call, or 0 if it has been made or is overdue."""
         if record in self._cursor.uncalled_required:
-            return self._seconds_left(_call_of(record))
+            return self._seconds_until_call_is_overdue(_call_of(record))
         return 0.0
 
     def _seconds_for_calls_made_during(self, returning: DurableOperation) -> float:
@@ -172,7 +172,7 @@ class Stalls:
             can_race = expected.call.is_from_subtask or returning.note.is_from_subtask
             if self._has_repeated(expected) or not can_race:
                 queue.popleft()
-            elif seconds := self._seconds_left(expected.call):
+            elif seconds := self._seconds_until_call_is_overdue(expected.call):
                 return seconds
             else:
                 queue.clear()  # Once the order is lost, further stalls cannot restore it.
@@ -188,7 +188,7 @@ class Stalls:
         is_still_missing = expected.own_record in self._cursor.uncalled_required
         return not is_still_missing
 
-    def _seconds_left(self, call: DelayedCall) -> float:
+    def _seconds_until_call_is_overdue(self, call: DelayedCall) -> float:
         """Return how much longer the task may take to make a call, or 0 to stop waiting for it."""
         if not call.is_from_subtask and self._open_call_count_of_function > 0:
             return 0.0  # The task's function cannot make it while it awaits another operation.

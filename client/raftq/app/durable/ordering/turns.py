@@ -215,7 +215,7 @@ class Turns:
             return  # A value is queued when it is recorded, and then again when it waits to return.
         if operation.is_new:
             # Its note must list the call, if any, that a replay has to await before this outcome.
-            self._stalls.annotate_new_outcome(operation)
+            self._stalls.store_open_call_in_note(operation)
         self._return_queue.add(ticket, operation.order)
 
     def try_begin(self) -> bool:
@@ -290,7 +290,7 @@ class Turns:
             operation, error, next_record, is_stalled=self._is_stalled
         )
 
-    def release_all(self) -> None:
+    def wake_all(self) -> None:
         """Let every operation continue, because the run has ended."""
         self._unschedule_advance()
         for ticket in self._tickets.values():
@@ -397,7 +397,7 @@ class Turns:
         self._unschedule_advance()
         self._start_loop_iteration()
         if self._state.is_ending:
-            self.release_all()
+            self.wake_all()
             return
         if not self._is_known_idle and self._idle_detector.check():
             self._on_became_idle()

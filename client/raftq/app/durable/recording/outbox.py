@@ -52,7 +52,7 @@ class RecordOutbox:
     """
 
     def __init__(self, failures: Failures, *, send_started_steps: SendStartedSteps | None) -> None:
-        self._period_by_position: Final = failures.periods
+        self._period_by_position: Final = failures.period_by_position
         self._free_positions = count(1)
         self._unrecorded_steps: Final = UnrecordedSteps(send_to_worker=send_started_steps)
         self._has_recorded_markers = False

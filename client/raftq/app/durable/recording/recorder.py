@@ -125,7 +125,7 @@ class StepRecorder:
 
     # ------------------------------------------------------------ values
 
-    def check_size(self, step: DurableOperation, value: bytes) -> None:
+    def raise_if_too_large(self, step: DurableOperation, value: bytes) -> None:
         """Raise InvalidStep if a step's value or its number of follow-ups exceeds the limit."""
         if len(value) > self.value_bytes_max:
             raise InvalidStep(
@@ -146,7 +146,7 @@ class StepRecorder:
         If the cluster already has a record of the step, that one is returned instead.
         """
         ended_at = time.monotonic()
-        self.check_size(step, value)
+        self.raise_if_too_large(step, value)
         encoded, follow_ups = value, step.follow_ups
         if self._uses_codec:  # For example, encryption.
             encoding = self._codec.encode(
@@ -155,7 +155,7 @@ class StepRecorder:
             encoded, follow_ups = await self._state.fail_attempt_on_codec_error(encoding)
 
         # A replay will not call this step's function, so failures inside it need no record.
-        self._failures.drop_inner(step)
+        self._failures.drop_nested(step)
         self._assign_position(driver, step)
         follow_ups_by_queue = in_parts(follow_ups) if follow_ups else ()
         reply = await self._checkpoint(driver, step, ended_at, encoded, follow_ups_by_queue)
@@ -378,7 +378,7 @@ class StepRecorder:
 
     def _periods_of(self, failures: Sequence[FailedStep]) -> _PeriodByPosition:
         """Return when the failed calls began and ended, by position, as far as that is known."""
-        periods = self._failures.periods
+        periods = self._failures.period_by_position
         return {
             failure.position: period
             for failure in failures

@@ -39,9 +39,9 @@ class ReplayCursor:
 
     def __init__(self, records: LoadedRecords) -> None:
         self._records: Final = records
-        self.rewind()
+        self.reset_to_loaded_records()
 
-    def rewind(self) -> None:
+    def reset_to_loaded_records(self) -> None:
         """Start over with the records that are now loaded, as if the task had made no call yet."""
         by_name, outcomes = self._records.by_name, self._records.outcomes
         self._unconsumed_by_name = {name: deque(records) for name, records in by_name.items()}
@@ -99,7 +99,7 @@ class ReplayCursor:
         record.is_called = True
         self.uncalled_required.pop(record, None)
 
-    def on_received(self, position: int, note: Note) -> None:
+    def advance_to_position(self, position: int, note: Note) -> None:
         """Advance the cursor to the position of an outcome that the task has received.
 
         An inserted step does not advance it. If version 1 recorded "a" at 1 and "b" at 2, and
@@ -109,13 +109,13 @@ class ReplayCursor:
         if not note.is_inserted and position > last_positions.get(note.version, 0):
             last_positions[note.version] = position
 
-    def receive(self, record: StepRecord) -> StepRecord | None:
+    def advance_and_find_overtaker(self, record: StepRecord) -> StepRecord | None:
         """Advance the cursor to a replayed record, and return any record that has overtaken it.
 
         If "a" originally returned before "b", but this run has already received "b", then receiving
         "a" returns the record of "b". The usual result is None.
         """
-        self.on_received(record.position, record.note)
+        self.advance_to_position(record.position, record.note)
         if not record.is_required:  # Only required records have to keep their order.
             return None
         furthest = self._furthest_received_required
@@ -244,7 +244,7 @@ class ReplayCursor:
                 if not is_from_subtask:
                     return  # The function makes one call at a time, so only its first can be due.
 
-    def unreceived_results(self) -> Iterator[RecordedStep]:
+    def next_value_of_each_name(self) -> Iterator[RecordedStep]:
         """For each name whose next call would get a recorded value, yield that value.
 
         A signal wait without a record searches them for one that was recorded under another name.

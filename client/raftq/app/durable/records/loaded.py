@@ -24,10 +24,10 @@ class LoadedRecords:
     """What was recorded before this run began. `ReplayCursor` tracks the progress through it."""
 
     # The task as a whole.
-    restarts: int
+    restart_count: int
     """Counts the restarts from a step, and the new rounds."""
     unread_signals: Sequence[UnreadSignal]
-    has_pending_cancel: bool
+    has_pending_cancel_request: bool
     """Whether a graceful cancellation was requested, and no wait has received it yet."""
     last_position: int
     """The highest position in use, after which this run numbers its new records."""
@@ -83,9 +83,9 @@ class LoadedRecords:
         failures = [load_record(failure) for failure in stored.failures]
         completed = [load_record(step) for step in stored.steps]
 
-        self.restarts = stored.restarts
+        self.restart_count = stored.restarts
         self.unread_signals = stored.signals
-        self.has_pending_cancel = _has_pending_cancel(stored)
+        self.has_pending_cancel_request = _has_pending_cancel(stored)
         self.last_position = _last_used_position(failures + completed)
         self.override_position = _last_override_position(completed)
         self.malformed_signals = _malformed_signal_states(failures, self.last_position)
@@ -240,7 +240,7 @@ class LoadedRecords:
             if record.kind is not RecordKind.FAILED_TRY
         }
 
-    def last_called(self) -> StepRecord | None:
+    def last_surely_repeated_call(self) -> StepRecord | None:
         """Return the record of the last call that a replay is sure to repeat, if there is one.
 
         Earlier runs have already sent the feed items that a replay emits before that call.

@@ -36,14 +36,14 @@ class RepairProgress(Struct, array_like=True, gc=False):
 
     request: bytes
     """The value of the operator's signal, which identifies the request."""
-    hidden: list[int] = []
+    hidden_positions: list[int] = []
     """The positions of the failures that the check replays as running steps. It is empty before the
-    survey and after a rejection."""
-    withdrawn: list[int] = []
+    first dry run and after a rejection."""
+    withdrawn_positions: list[int] = []
     """Those of them whose steps then run again."""
     can_continue: bool = False
     """Whether an ordinary retry would begin a step, such as a refund that has not finished."""
-    calls: list[int] = []
+    call_name_digests: list[int] = []
     """The digests of the names that the task calls if it receives all of its failures."""
 
 

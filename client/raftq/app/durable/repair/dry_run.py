@@ -63,14 +63,14 @@ class Repair:
         self.is_dry_run = False
 
     @property
-    def is_survey(self) -> bool:
+    def is_first_dry_run(self) -> bool:
         """Whether this is the first of the two dry runs, which replays the records as they are."""
         return not self.request.has_chosen_failures
 
     def on_call(self, operation: DurableOperation) -> None:
         self.observed_calls.add(operation)
 
-    def halt(self, open_operations: Iterable[DurableOperation]) -> NoReturn:
+    def end_dry_run(self, open_operations: Iterable[DurableOperation]) -> NoReturn:
         """End the dry run by raising `Suspended`, because a new operation is about to begin."""
         new_names = {operation.name for operation in open_operations if operation.is_new}
         self.observed_calls.names_about_to_begin = new_names

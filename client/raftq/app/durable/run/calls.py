@@ -91,7 +91,7 @@ class Calls:
         self._last_number_by_stem[stem] = number
         return name
 
-    def begin(self, operation: DurableOperation) -> None:
+    def mark_started(self, operation: DurableOperation) -> None:
         """Mark a new operation as started, when it begins to do its work."""
         self.last_received_step = None
         self.has_begun_new_operation = True
@@ -114,7 +114,7 @@ class Calls:
         """Return the open steps and spawns that have started."""
         return [operation for operation in list(self.open) if operation.is_running]
 
-    def add_transaction(self, operation: DurableOperation) -> None:
+    def watch_sql_step(self, operation: DurableOperation) -> None:
         """Start to watch an async SQL step for a cancellation, until it is closed.
 
         It has been cancelled once its asyncio task has more cancellation requests than it has now.
@@ -122,7 +122,7 @@ class Calls:
         if operation.asyncio_task is not None:
             self._open_sql_steps[operation] = operation.asyncio_task.cancelling()
 
-    def follows_cancelled_transaction(self, operation: DurableOperation) -> bool:
+    def must_wait_for_cancelled_transaction(self, operation: DurableOperation) -> bool:
         """Return whether an operation must wait for a cancelled SQL step that may have committed.
 
         For example, a timeout cancels `gather(debit, notify)`. `gather` raises as soon as "notify"

@@ -7,7 +7,9 @@ from raftq.app.durable.run.state import RunState
 from raftq.app.durable.run.texts import listed_names
 
 
-def check_arguments(state: RunState, operation: DurableOperation, record: StepRecord) -> None:
+def diverge_if_arguments_differ(
+    state: RunState, operation: DurableOperation, record: StepRecord
+) -> None:
     """Report a divergence if a step's arguments differ from those of its record.
 
     That raises InvalidStep in an `@app.durable`, and logs a warning in any other task.
@@ -21,7 +23,7 @@ def check_arguments(state: RunState, operation: DurableOperation, record: StepRe
         state.raise_or_warn_divergence(how, from_step=record.name)
 
 
-def check_nothing_skipped(state: RunState, cursor: ReplayCursor, event: str) -> None:
+def diverge_if_records_skipped(state: RunState, cursor: ReplayCursor, event: str) -> None:
     """Report a divergence if the replay has not repeated a recorded call that it must repeat.
 
     That raises InvalidStep in an `@app.durable`, and logs a warning in any other task.

@@ -54,7 +54,7 @@ class DurableOperation(Struct, eq=False):
     """For a new operation, the records of older code that lay ahead when it was called."""
     sent_signals: dict[object, int] = {}
     """Counts the signals that this call of its function has sent, for their idempotency keys."""
-    settle_transaction: SettleTransaction | None = None
+    resolve_interruption: SettleTransaction | None = None
     """For a new SQL step, finds out whether it has committed, if it is interrupted."""
 
     @property

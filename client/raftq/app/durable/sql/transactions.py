@@ -294,7 +294,7 @@ class Transaction:
                 "lose; call spawn or follow_up after the step"
             )
         stored = self._encode(value)
-        self._recorder.check_size(self._step, stored)
+        self._recorder.raise_if_too_large(self._step, stored)
         self._check_is_decodable(stored)
         return stored
 

@@ -50,15 +50,15 @@ class Constant(_Tagged, tag=2):
 class Instance(_Tagged, tag=3):
     """An object whose whole state is in its attributes and in the `content` of a built-in base."""
 
-    kind: ClassName
-    state: dict[str, Value]
+    class_name: ClassName
+    attributes: dict[str, Value]
     content: Value
 
 
 class Opaque(_Tagged, tag=4):
     """A value that cannot be rebuilt. At most some of its public attributes are known."""
 
-    state: dict[str, Value] = {}
+    public_attributes: dict[str, Value] = {}
 
 
 class Itself(_Tagged, tag=6):
@@ -76,14 +76,14 @@ class ErrorClass(Struct, array_like=True):
 class Error(_Tagged, tag=5):
     """A stored exception: the root of a record, or one that another exception refers to."""
 
-    classes: list[ErrorClass]
+    mro: list[ErrorClass]
     """The method resolution order."""
     state: dict[str, Value]
     texts: dict[str, Value]
     """The results of `__str__` and `__repr__`."""
     members: list[Error]
     """The exceptions of a group."""
-    line_errors: Value = None
+    pydantic_errors: Value = None
     """The result of `errors()` for pydantic's ValidationError."""
 
 

@@ -79,7 +79,7 @@ def find_classes(name: ClassName) -> list[type]:
 def _search_all_classes(name: ClassName) -> list[type]:
     """Return the classes to use for `name`, from all that have its module and qualified name."""
     path = _ClassPath(name.module, name.qualname)
-    newest_first = [kind for kind in _namesakes(name) if _path_of(kind) == path]
+    newest_first = [kind for kind in _classes_with_same_qualname(name) if _path_of(kind) == path]
     if len(newest_first) <= 1:
         return newest_first
     if name.is_from_class_statement:
@@ -113,7 +113,9 @@ def may_have_moved(name: ClassName) -> bool:
 def _is_loaded_elsewhere_in_package(name: ClassName) -> bool:
     """Return whether, for `shop.errors.Declined`, any module of `shop` has loaded a `Declined`."""
     package = _top_package(name.module)
-    return any(_top_package(_path_of(kind).module) == package for kind in _namesakes(name))
+    return any(
+        _top_package(_path_of(kind).module) == package for kind in _classes_with_same_qualname(name)
+    )
 
 
 def _top_package(module: str) -> str:
@@ -145,7 +147,7 @@ def _global_classes(module: str, qualname: str) -> list[type]:
     return list(dict.fromkeys(kinds))  # Remove duplicates, and keep the order.
 
 
-def _namesakes(name: ClassName) -> list[type]:
+def _classes_with_same_qualname(name: ClassName) -> list[type]:
     """Return the loaded classes with the same qualified name, in whichever module."""
     kinds = (kind for kind in _subclasses(name.known_base) if kind.__qualname__ == name.qualname)
     return list(dict.fromkeys(kinds))

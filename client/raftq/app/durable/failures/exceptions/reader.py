@@ -46,7 +46,7 @@ def read_error(error: stored.Error, origin: Origin) -> BaseException:
     Raises:
         Exception: It cannot be rebuilt.
     """
-    classes = _loaded_classes(error.classes, origin)
+    classes = _loaded_classes(error.mro, origin)
     parts = _read_parts(error, origin)
     overrides = _overrides_for_stand_in(classes, parts)
     # Several loaded classes may have the recorded name. Only a stand-in can be all of them at once.
@@ -68,7 +68,7 @@ def _read_parts(error: stored.Error, origin: Origin) -> _ErrorParts:
             read_error(member, origin.at(f".exceptions[{index}]"))
             for index, member in enumerate(error.members)
         ],
-        pydantic_errors=_read_value(error.line_errors, origin.at(".errors")),
+        pydantic_errors=_read_value(error.pydantic_errors, origin.at(".errors")),
     )
 
 
@@ -122,7 +122,7 @@ class _ErrorParts(NamedTuple):
             real_class: What the instance returns as its `__class__`, if that class is loaded.
             overrides: The attributes that the subclass supplies itself. It keeps this dict.
         """
-        name = self.recorded.classes[0].name
+        name = self.recorded.mro[0].name
         namespace: dict[str, object] = {
             method: _method_returning(text) for method, text in self.str_and_repr.items()
         }
@@ -361,12 +361,14 @@ def _read_instance(instance: stored.Instance, origin: Origin) -> object:
 
     `origin` is its path from the exception, under which a use of a missing part is reported.
     """
-    attributes = _read_attributes(instance.state, origin)
+    attributes = _read_attributes(instance.attributes, origin)
     content = _read_value(instance.content, origin)  # For example, the items of a list subclass.
-    kind = find_class(instance.kind)
+    kind = find_class(instance.class_name)
     if kind is None:
-        if instance.kind.is_global:  # A worker with other code may have it, so report its name.
-            origin = origin.with_missing_class(str(instance.kind))
+        if (
+            instance.class_name.is_global
+        ):  # A worker with other code may have it, so report its name.
+            origin = origin.with_missing_class(str(instance.class_name))
         return Unstored(origin, _public(attributes))
     if stored.is_plain_struct(kind):  # Its constructor only sets the fields, so it is safe to call.
         return kind(**attributes)

@@ -89,7 +89,7 @@ class ErrorWriter:
         kind, attributes = _type_of(error), _attributes_to_store(error)
         group_members = _group_members(error)
         converted = stored.Error(
-            classes=self._classes_of(kind),
+            mro=self._classes_of(kind),
             state={name: self._value(value, object_depth) for name, value in attributes.items()},
             texts={
                 "__str__": self._result_of(str, error),
@@ -102,7 +102,7 @@ class ErrorWriter:
         if group_members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
             converted.state["message"] = _text(message)
         if stored.is_pydantic_error(kind):
-            converted.line_errors = self._result_of(lambda invalid: invalid.errors(), error)
+            converted.pydantic_errors = self._result_of(lambda invalid: invalid.errors(), error)
         return converted
 
     def _result_of(self, function: Callable[[Any], object], error: BaseException) -> Value:
@@ -218,7 +218,9 @@ class ErrorWriter:
         """Copy the native fields of psycopg2's `error.diag`, such as `constraint_name`."""
         fields = _state_of(diagnostics)
         return Opaque(
-            state={name: self._value(text, object_depth) for name, text in fields.items()}
+            public_attributes={
+                name: self._value(text, object_depth) for name, text in fields.items()
+            }
         )
 
     def _builtin(self, value: Any, kind: type, object_depth: int) -> Value:
@@ -269,7 +271,7 @@ class ErrorWriter:
             for name, attribute in _state_of(value, read_getters=False).items()
             if not name.startswith("_")
         }
-        return Opaque(state=public_attributes)
+        return Opaque(public_attributes=public_attributes)
 
     def _attribute(self, name: str, value: object, owner_depth: int) -> Value:
         """Convert an attribute of the object at `owner_depth`, unless it must not be stored."""
