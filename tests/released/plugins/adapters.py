@@ -82,7 +82,7 @@ def _add_journal_to_transaction(transactions):
 
 
 def _add_abandon(state):
-    state.RunState.abandon = state.RunState.abandon_run
+    state.RunState.abandon = state.RunState.abandon_and_raise
 
 
 def _add_old_names_of_digests(notes):

@@ -180,7 +180,7 @@ MUTATIONS = {
         deploy(AT_ONCE, edit("group", "version", Spawn("jobs"), Spawn("jobs", "cab"))),
     ),
     "replaced steps have no warning": Mutation(
-        _returning(RepeatedWorkGuard, "warn_if_replaced"),
+        _returning(RepeatedWorkGuard, "warn_if_recorded_step_was_replaced"),
         deploy(AT_ONCE, replaced("version"), Step("later")),
     ),
     "a wait is not widened": Mutation(

@@ -73,7 +73,7 @@ async def failures_are_not_recorded_before_a_step(_original, *_args):
 
 @_replacing(StepRecorder, "flush")
 async def failures_are_not_recorded_before_a_wait(original, recorder, driver, held, *args):
-    is_step = any(operation.wait is None for operation in current()._journal.calls.open)
+    is_step = any(operation.wait is None for operation in current()._journal.calls.open_operations)
     return await original(recorder, driver, held if is_step else [], *args)
 
 
@@ -153,7 +153,7 @@ def an_enqueue_outside_a_step_is_not_noticed(_original, *_args, **_kwargs):
 # ---------------------------------------------------------------- signals and open waits
 
 
-@_replacing(SignalValues, "on_attempt_failed")
+@_replacing(SignalValues, "prepare_retry_of_malformed_signals")
 def a_malformed_signal_is_never_skipped(_original, *_args):
     pass
 

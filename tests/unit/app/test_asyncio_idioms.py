@@ -65,7 +65,7 @@ def test_step_that_missed_a_deadline_misses_it_in_every_replay(kind, late, crash
         booked.append(count)
         await asyncio.sleep(2)
         if crashes and len(booked) == 1:
-            current()._journal.state.abandon_run("the test killed the worker")
+            current()._journal.state.abandon_and_raise("the test killed the worker")
 
     async def ask_slowly(run):
         try:

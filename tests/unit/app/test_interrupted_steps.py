@@ -12,7 +12,7 @@ from raftq.app.execution.interrupted_steps import record_interrupted_steps
 async def shut_down(testing):
     run = current()
     await record_interrupted_steps(testing.async_client(), run._run, 1)
-    run._journal.state.abandon_run("the worker stops")
+    run._journal.state.abandon_and_raise("the worker stops")
 
 
 @pytest.mark.parametrize("options", [{}, {"patches": ["fee"]}])

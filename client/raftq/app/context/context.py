@@ -377,7 +377,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: A value is invalid, or an option about retries lacks `max_attempts`.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             default = self._app.backoff
             name = "" if formerly is None else journal.attempt.checked_name(formerly)
             policy = StepPolicy(max_attempts, backoff, timeout, retry_for, fail_on, default, name)
@@ -409,7 +409,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
                 only other patches, or the names of its undeclared patches exceed 3,000 bytes.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             return journal.patches.answer(name)
 
     @property
@@ -448,13 +448,13 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             run_blocking(journal.waits.sleep(journal.blocking_driver, name, duration))
 
     async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """Async version of `sleep`. It first lets the task's running steps finish."""
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             await journal.waits.sleep(journal.async_driver(), name, duration)
 
     @overload
@@ -514,7 +514,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: A step is running, or a limit is exceeded.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             return run_blocking(
                 journal.signal_waits.wait(
                     journal.blocking_driver, names, step, timeout, type, close
@@ -549,7 +549,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     ) -> ReceivedSignal[Any]:
         """Async version of `wait_signal`. It first lets the task's running steps finish."""
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             return await journal.signal_waits.wait(
                 journal.async_driver(), names, step, timeout, type, close
             )
@@ -575,7 +575,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
                 not return the value, or if the arguments exceed 1 MiB.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             return rounds.again(journal.attempt, journal.state, args, kwargs)
 
     def spawn(self, name: str, work: "FollowUp[J]") -> J:
@@ -607,7 +607,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: The name is used twice, or a limit is exceeded.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             spawning = journal.spawns.spawn(
                 journal.blocking_driver, name, work, make_plan=self._plan
             )
@@ -616,7 +616,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     async def aspawn(self, name: str, work: "FollowUp[J]") -> J:
         """Async version of `spawn`."""
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             spawning = journal.spawns.spawn(
                 journal.async_driver(), name, work, make_plan=self._plan
             )
@@ -649,7 +649,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             wanted = self._joinable(name, jobs)
             results = run_blocking(
                 journal.joins.join(journal.blocking_driver, name, wanted, timeout)
@@ -673,7 +673,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     ) -> Any:
         """Async version of `join`. It first lets the task's running steps finish."""
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             wanted = self._joinable(name, jobs)
             results = await journal.joins.join(journal.async_driver(), name, wanted, timeout)
             return results[0] if isinstance(jobs, Job) else results
@@ -716,7 +716,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             InvalidStep: The name is used twice, a step is running, or a limit is exceeded.
         """
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             signals, jobs = self._events(name, events)
             return run_blocking(
                 journal.joins.first(journal.blocking_driver, name, signals, jobs, timeout, type)
@@ -731,7 +731,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     ) -> ReceivedSignal[Any] | Job[R]:
         """Async version of `first`. It first lets the task's running steps finish."""
         journal = self._journal
-        with journal.boundary:
+        with journal.error_guard:
             signals, jobs = self._events(name, events)
             return await journal.joins.first(
                 journal.async_driver(), name, signals, jobs, timeout, type

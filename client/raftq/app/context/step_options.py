@@ -20,7 +20,7 @@ class StepOptions:
 
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `Context.step`, with these options."""
-        with self._journal.boundary:
+        with self._journal.error_guard:
             steps, driver = self._journal.steps, self._journal.blocking_driver
             call = steps.prepare(driver, name, (function, args, kwargs), self._policy)
             return cast(R, call.value(run_blocking(steps.replay_or_perform(call))))
@@ -37,7 +37,7 @@ class StepOptions:
         self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Like `Context.astep`, with these options."""
-        with self._journal.boundary:
+        with self._journal.error_guard:
             steps, driver = self._journal.steps, self._journal.async_driver()
             call = steps.prepare(driver, name, (function, args, kwargs), self._policy)
             return call.value(await steps.replay_or_perform(call))

@@ -26,7 +26,7 @@ def held_patches(records: LoadedRecords, patches: Patches) -> dict[str, PatchSta
 
 def findings(records: LoadedRecords, patches: Patches) -> Iterator[tuple[str, str]]:
     """Yield a kind and a text for each branch that a worker would assume without evidence."""
-    passed = [record for record in records.of_all_calls if record.is_called]
+    passed = [record for record in records.call_records if record.is_called]
     for name, stage in patches.declared.items():
         if stage is PatchStage.DROPPED and may_need_old_branch(records, name):
             yield "patch_order", f"may have taken the old branch of the dropped patch {name!r}"

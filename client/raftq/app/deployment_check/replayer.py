@@ -312,7 +312,7 @@ class _DryRun:
                 self._stop_at_wait(pending, called_wait, record.step)
         # Unlike `@app.durable`, an ordinary task may have effects outside of its steps.
         if not self._attempt.is_strict and record.order >= self._records.outcomes[-1].order:
-            self._state.abandon_run("the code after the last record may have effects")
+            self._state.abandon_and_raise("the code after the last record may have effects")
 
     def _stop_at_new_operation(self, operation: DurableOperation) -> NoReturn:
         """End the run, and report if the operation takes the place of a step that has failed."""
@@ -326,7 +326,7 @@ class _DryRun:
             if failures:
                 text = f"would run {operation.name!r} in place of the failed {failures[0].name!r}"
                 self._report.add("replaces_try", text)
-        self._state.abandon_run("the replay has reached a new operation")
+        self._state.abandon_and_raise("the replay has reached a new operation")
 
     def _stop_at_wait(self, pending: PendingWait, called: WaitItem, ending: RecordedStep) -> None:
         """Compare the called wait with the pending one and its made-up ending, and end the run."""
@@ -336,7 +336,7 @@ class _DryRun:
         self._fate = "may die"  # Not "would die": it may call the skipped records after its wait.
         diverge_if_records_skipped(self._state, self._cursor, f"reached its wait {pending.name!r}")
         self._check_new_operations()
-        self._state.abandon_run("the replay has reached the task's wait")
+        self._state.abandon_and_raise("the replay has reached the task's wait")
 
     def _check_new_operations(self) -> None:
         """Check the unrecorded calls of all branches now, because the run stops at the first.
@@ -344,7 +344,7 @@ class _DryRun:
         A call inside a step or in another thread may be reordered, so it is exempt. A late
         call is at a point that the task has already passed with a lower version of the code.
         """
-        for operation in list(self._calls.open):
+        for operation in list(self._calls.open_operations):
             if operation.loaded_record is None and not operation.note.is_nested_or_threaded:
                 self._journal.repeated_work.check_and_mark_if_inserted(operation)
                 if operation.note.is_inserted:

@@ -25,8 +25,8 @@ from raftq.app.durable.failures.received import Failures
 from raftq.app.durable.feeds.emitting import Emitter
 from raftq.app.durable.feeds.run_feed import RunFeed
 from raftq.app.durable.mistakes.sleep_races import SleepRaces
-from raftq.app.durable.operations.boundary import Boundary
 from raftq.app.durable.operations.children import Children
+from raftq.app.durable.operations.error_guard import OperationErrorGuard
 from raftq.app.durable.operations.interruptions import Interruptions
 from raftq.app.durable.operations.joins import Joins
 from raftq.app.durable.operations.opener import Opener
@@ -119,7 +119,7 @@ class StepJournal:
         records, cursor, patches = self.records, self.cursor, self.patches
         failures, outbox, recorder = self.failures, self.outbox, self.recorder
 
-        self.boundary = Boundary(attempt, state, failures, self._signal_values)
+        self.error_guard = OperationErrorGuard(attempt, state, failures, self._signal_values)
         self.emitter = Emitter(attempt, state, calls, self.feed)
         self.escapes = Escapes(attempt, failures, self._contexts, outbox)
         self.repeated_work = RepeatedWorkGuard(attempt, state, records, cursor, patches)
@@ -197,7 +197,7 @@ class StepJournal:
         if run.has_steps or run._feed_position:
             await self._load_earlier_runs(run, version)
         if stages:
-            self.patches.declare(stages)
+            self.patches.use_declared_patches(stages)
         if run.has_steps:
             self._raise_if_code_lacks_needed_patch(stages)
 

@@ -132,7 +132,9 @@ class AddedSignals:
 
     def _has_open_wait_for_any(self, signals: set[str]) -> bool:
         """Return whether the task is already waiting for one of these signals."""
-        waits = [operation.wait for operation in list(self._calls.open) if operation.wait]
+        waits = [
+            operation.wait for operation in list(self._calls.open_operations) if operation.wait
+        ]
         return any(not signals.isdisjoint(wait.signals) for wait in waits)
 
     # ------------------------------------------------------------ checking the outcome

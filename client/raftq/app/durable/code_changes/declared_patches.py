@@ -69,7 +69,7 @@ def _missing_old_branch(records: LoadedRecords, declared: PatchStages) -> Missin
 
 def _has_calls_since_operator_override(records: LoadedRecords) -> bool:
     """Return whether a call is recorded after the last operator override, or at all without one."""
-    return any(record.position >= records.override_position for record in records.of_all_calls)
+    return any(record.position >= records.override_position for record in records.call_records)
 
 
 def _why_deleted_branch_is_needed(
@@ -129,7 +129,7 @@ def _records_of_code_without_patch(records: LoadedRecords, patch: str) -> list[S
     }
     return [
         record
-        for record in records.of_all_calls
+        for record in records.call_records
         if not record.declares_patch(patch) and record.name not in steps_started_with_patch
     ]
 
@@ -182,7 +182,7 @@ class DeclaredPatches(PatchAnswers):
         """
         has_run_without_if = any(
             _has_only_new_branch(record.declared_patches.get(patch))
-            for record in self._records.of_all_calls
+            for record in self._records.call_records
         )
         # The answer is False if an operator has since moved the task to code without the patch.
         return has_run_without_if and _known_answer(self._records, patch) is True
@@ -248,7 +248,7 @@ class DeclaredPatches(PatchAnswers):
         if operation.is_new and not operation.is_nested:  # A replay may skip a nested operation.
             # Workers of 0.3.0 ignore declarations. If a real step implied the marker, they could
             # call that step and continue the task without the patch.
-            self._queue_markers_before(operation, implied_by_step=_NAME_OF_NO_STEP)
+            self._queue_markers_before(operation, skippable_at_step=_NAME_OF_NO_STEP)
 
     @override
     def may_be_from_other_branch(self, record: StepRecord) -> bool:

@@ -119,7 +119,7 @@ class NewerCode:
 
     def _describe_newest_missing_patch(self) -> str | None:
         """Describe the newest patch that an earlier run has answered, and that this run has not."""
-        newest_records_first = reversed(self._records.of_all_calls)
+        newest_records_first = reversed(self._records.call_records)
         for record in filter(self._should_know_patches_of, newest_records_first):
             for patch, took_new_branch in reversed(binding_answers(record).items()):
                 if patch not in self._patches.answers:
@@ -196,8 +196,8 @@ class NewerCode:
         That is a backoff, after which any worker tries again, unless an operator has asked that
         older code continue the task.
         """
-        position = self._outbox.next_position()
-        last_record_at_ms = max(record.stored.at_ms for record in self._records.of_all_calls)
+        position = self._outbox.take_position()
+        last_record_at_ms = max(record.stored.at_ms for record in self._records.call_records)
         # An override from before the last record is obsolete: newer code has continued since.
         if self._has_override_signal_since(last_record_at_ms):
             return self._wait_that_records_override(position)

@@ -69,17 +69,19 @@ class PatchAnswers(ABC):
 
     def _did_earlier_run_get_further(self) -> bool:
         """Return whether an earlier run got past the point that the task's code has reached."""
-        return self._cursor.did_earlier_run_get_further(has_open_operations=bool(self._calls.open))
+        return self._cursor.did_earlier_run_get_further(
+            has_open_operations=bool(self._calls.open_operations)
+        )
 
-    def _queue_markers_before(self, operation: DurableOperation, *, implied_by_step: str) -> None:
+    def _queue_markers_before(self, operation: DurableOperation, *, skippable_at_step: str) -> None:
         """Queue a marker for each patch that has become True, to be sent before a new operation.
 
         Args:
-            implied_by_step: A replay that calls this step may omit the `run.patched` call.
+            skippable_at_step: A replay that calls this step may omit the `run.patched` call.
         """
         while self._patches_awaiting_marker:
             marker_name = PATCH_PREFIX + self._patches_awaiting_marker.pop(0)
-            self._outbox.add_marker(marker_name, operation, implied_by_step)
+            self._outbox.add_marker(marker_name, operation, skippable_at_step)
 
     @abstractmethod
     def answer(self, patch: str) -> bool:

@@ -50,7 +50,7 @@ class Patches:
             self._attempt, self._calls, self._records, self._cursor, self._outbox
         )
 
-    def declare(self, stages: PatchStages) -> None:
+    def use_declared_patches(self, stages: PatchStages) -> None:
         """Start again, by the rules for a task that declares its patches in `@app.durable`."""
         self._rules = DeclaredPatches(
             self._attempt,

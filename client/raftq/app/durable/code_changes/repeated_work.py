@@ -81,7 +81,7 @@ class RepeatedWorkGuard:
         if self._patches.should_try_other_branch:
             has_chosen_other_answers = self._patches.start_next_trial_if_any()
             if has_chosen_other_answers:
-                self._state.stop_and_unwind(NEXT_TRIAL)
+                self._state.stop_and_raise(NEXT_TRIAL)
 
     def _diverge_if_renamed(self, operation: DurableOperation) -> None:
         """Diverge if a new operation would repeat the work of older code under another name.
@@ -153,7 +153,7 @@ class RepeatedWorkGuard:
                 f"a lower version may have taken the other branch of {patch_name!r}"
             )
 
-    def warn_if_replaced(self, *, has_returned: bool) -> None:
+    def warn_if_recorded_step_was_replaced(self, *, has_returned: bool) -> None:
         """Warn if this code has both inserted a step and skipped one that older code recorded.
 
         The inserted step may be a replacement, in which case the work was done twice.

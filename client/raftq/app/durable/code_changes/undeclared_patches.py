@@ -156,7 +156,7 @@ class UndeclaredPatches(PatchAnswers):
         if operation.is_new and not operation.is_nested:  # A replay may skip a nested operation.
             operation.note.patches = dict(self.answers)
             # Later code may delete the `if`. Its call of this operation then stands for the patch.
-            self._queue_markers_before(operation, implied_by_step=operation.name)
+            self._queue_markers_before(operation, skippable_at_step=operation.name)
 
     # ------------------------------------------------------------ trials
 
@@ -219,7 +219,7 @@ class UndeclaredPatches(PatchAnswers):
         raises, because the cluster lets only a failure be replaced.
         """
         previous = self._records.patch_trial
-        position = previous.position if previous else self._outbox.next_position()
+        position = previous.position if previous else self._outbox.take_position()
         note = Note(called_after_position=self._last_outcome_position, patches=inverted_answers)
         self._outbox.add_record(
             FailedStep(

@@ -35,7 +35,7 @@ class OldNodesRecorder(StepRecorder):
             with needing_new_nodes("durable steps"):
                 await driver.send(lambda client: client.steps(self._attempt.task_id))
         except RequestError as error:  # Any other error is reported when the step is recorded.
-            self._state.requeue_if_nodes_too_old(error)
+            self._state.requeue_and_raise_if_nodes_too_old(error)
 
     @override
     def _replay_metadata(self, step: DurableOperation) -> ReplayMetadata:

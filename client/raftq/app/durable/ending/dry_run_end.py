@@ -50,7 +50,7 @@ class DryRunEnd:
             error: What the task's function has raised, if anything.
         """
         if self._attempt.is_lost_or_stopping:
-            self._state.abandon_run("the worker has stopped the attempt")
+            self._state.abandon_and_raise("the worker has stopped the attempt")
         if self._attempt.is_past_time_limit and self._state.stop is None:
             self._reject_repair("its replay has reached the task's timeout", can_continue=False)
         elif self._was_cut_short(error):
@@ -67,7 +67,7 @@ class DryRunEnd:
             return True
         # The first dry run replays the real records, so a fatal error is the task's own. In the
         # second one it is a result: the task diverges without the hidden failures.
-        return self._repair.is_first_dry_run and self._state.fatal_error is not None
+        return self._repair.is_baseline_dry_run and self._state.fatal_error is not None
 
     def _repeat_later_or_drop_repair(self, error: BaseException | None) -> None:
         """End an incomplete dry run like any other run, and drop the repair if the attempt fails.
@@ -81,8 +81,10 @@ class DryRunEnd:
 
     def _evaluate(self, error: BaseException | None) -> None:
         """Act on the result of a dry run that has reached its end."""
-        self._state.lost_order = None  # A changed order is harmless, because no step has run.
-        if self._repair.is_first_dry_run:
+        self._state.changed_order_message = (
+            None  # A changed order is harmless, because no step has run.
+        )
+        if self._repair.is_baseline_dry_run:
             self._finish_first_dry_run(error)
         else:
             self._finish_second_dry_run()
@@ -101,10 +103,10 @@ class DryRunEnd:
             return
         progress = RepairProgress(
             self._request.progress.request,
-            hidden_positions=choice.positions_to_hide,
-            withdrawn_positions=choice.positions_to_withdraw,
-            can_continue=can_continue,
-            call_name_digests=calls.name_digests(),
+            positions_to_hide=choice.positions_to_hide,
+            positions_to_withdraw=choice.positions_to_withdraw,
+            would_retry_begin_step=can_continue,
+            baseline_name_digests=calls.name_digests(),
         )
         self._request.save_progress(progress)
         self._state.stop_unless_stopped(END_OF_DRY_RUN)
@@ -122,7 +124,7 @@ class DryRunEnd:
             self._cursor,
             hidden_failures=self._request.hidden_failures(),
             calls=self._repair.observed_calls,
-            first_name_digests=progress.call_name_digests,
+            first_name_digests=progress.baseline_name_digests,
         ).reason_to_reject_repair()
         # This run has replayed altered records, so a fatal error or a divergence is no fault of the
         # task. Neither may be stored, or end the task.
@@ -131,7 +133,7 @@ class DryRunEnd:
         if reason is None:
             self._request.withdraw_chosen_failures()
         else:
-            self._reject_repair(reason, can_continue=progress.can_continue)
+            self._reject_repair(reason, can_continue=progress.would_retry_begin_step)
 
     def _reject_repair(self, reason: str, *, can_continue: bool) -> None:
         """Let the task die again, with an error that explains why it was not repaired.

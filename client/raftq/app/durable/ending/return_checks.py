@@ -48,7 +48,9 @@ class ReturnChecks:
         if self._records.unfinished_steps and not self._state.is_ending:
             self._end_run_if_unfinished_steps_were_skipped()
         if self._feed.writer is not None and not self._state.is_ending:
-            self._feed.end_replay(self._calls.open)  # Items since the last recorded call are new.
+            self._feed.end_replay(
+                self._calls.open_operations
+            )  # Items since the last recorded call are new.
 
     async def _diverge_if_records_were_skipped(self, driver: StepDriver) -> None:
         """Report the recorded calls that are still missing once the subtasks have replayed."""

@@ -77,7 +77,7 @@ class RunEnd:
                 await self._finish_open_operations(error)
                 await self._dry_run.finish(self._driver, error)
             has_returned = error is None and self._state.stop is None
-            self._repeated_work.warn_if_replaced(has_returned=has_returned)
+            self._repeated_work.warn_if_recorded_step_was_replaced(has_returned=has_returned)
             await self._record_ending(error)
         except Suspended:
             pass  # The run was stopped meanwhile, for example by a lost lease.
@@ -107,9 +107,9 @@ class RunEnd:
         stop = self._state.stop
         if is_interrupt(error) or (stop is not None and stop.is_abandoned):
             return  # The run must end now, or may record nothing more.
-        if self._calls.open:
+        if self._calls.open_operations:
             await asyncio.sleep(0)  # That is enough for the operations that were only waiting.
-        while self._calls.open:
+        while self._calls.open_operations:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _record_ending(self, error: BaseException | None) -> None:
@@ -134,9 +134,9 @@ class RunEnd:
 
     async def _record_failed_attempt(self, error: BaseException) -> None:
         """Send which steps and waits a retry repeats, after the task's function has raised."""
-        last_step = self._calls.last_received_step
+        last_step = self._calls.last_returned_record
         self._apply_verdict(error)
-        self._signal_values.on_attempt_failed(last_step)
+        self._signal_values.prepare_retry_of_malformed_signals(last_step)
         await self._send_records(name_of_escaped_wait(last_step, error))
 
     def _apply_verdict(self, error: BaseException) -> None:

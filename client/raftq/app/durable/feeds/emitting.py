@@ -204,7 +204,7 @@ class Emitter:
                 f"step {step.name!r} is a transaction, which cannot include feed items: return the "
                 "value, and emit it after the step"
             )
-        is_still_running = step.is_running and step in self._calls.open
+        is_still_running = step.is_running and step in self._calls.open_operations
         if not is_still_running:
             raise InvalidStep(
                 f"step {step.name!r} has ended, so code that it has left running cannot emit: wait "

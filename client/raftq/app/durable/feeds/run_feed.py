@@ -166,6 +166,6 @@ class RunFeed:
         try:
             await driver.send(buffer.flush)  # It also raises the error of an earlier request.
         except LeaseLost as error:
-            self._state.abandon_run(error.message)
+            self._state.abandon_and_raise(error.message)
         except RequestError as error:
-            self._state.stop_and_fail_attempt(error)
+            self._state.fail_attempt_and_raise(error)

@@ -62,6 +62,6 @@ class DroppedSignals:
 
     def _has_record_or_failure(self, step_name: str) -> bool:
         """Return whether a step has a record from an earlier run, or has failed in this one."""
-        recorded_names = [record.name for record in self._records.of_all_calls]
+        recorded_names = [record.name for record in self._records.call_records]
         failed_names = [failure.stored.name for failure in self._failures.received]
         return step_name in recorded_names or step_name in failed_names

@@ -99,7 +99,7 @@ class Children:
             if outcome is None:
                 raise self._unrecorded_job_error(name, job)
             if codec_error := self._codec.undecodable_children.get(outcome.id):
-                self._state.stop_and_fail_attempt(codec_error)
+                self._state.fail_attempt_and_raise(codec_error)
             self.joined_ids.add(outcome.id)
 
             # Cache the outcome in the job, so that `job.result()` does not ask the cluster for it.

@@ -115,13 +115,13 @@ class Interruptions:
         assert driver.turns is not None  # Only async calls are cancelled, and they have turns.
         return structs.replace(
             operation.note,
-            cancelled_after_ms=self._attempt.elapsed_ms,
-            cancellation_point=driver.turns.cancellation_point,
+            cancelled_at_run_ms=self._attempt.elapsed_ms,
+            cancellation_moment=driver.turns.cancellation_moment,
         )
 
     def _hold_failure(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
         """Keep a new failure in memory. It is recorded once the task calls another operation."""
-        operation.position = self._outbox.next_position()
+        operation.position = self._outbox.take_position()
         self._failures.hold(operation, error, note)
 
 

@@ -67,7 +67,7 @@ class Joins:
                 else:
                     results.append(await driver.result(job))
         except CodecError as error:
-            self._state.stop_and_fail_attempt(error)
+            self._state.fail_attempt_and_raise(error)
         return results
 
     async def first(

@@ -107,9 +107,9 @@ class Performer:
         """Stop a dry run of `raftq task repair`, which must not begin a new operation."""
         # The first dry run replays the records as they are, and so must repeat every
         # call. The second hides some failures, precisely to see which calls are then missing.
-        if self._repair.is_first_dry_run:
+        if self._repair.is_baseline_dry_run:
             self._diverge_if_records_skipped(operation)
-        self._repair.end_dry_run(self._calls.open)
+        self._repair.end_dry_run(self._calls.open_operations)
 
     def _check_for_divergence(self, operation: DurableOperation) -> None:
         """Report a divergence if a new operation skips recorded work, or would repeat it."""
@@ -129,7 +129,9 @@ class Performer:
         if self._attempt.deployment_observer is not None:
             self._attempt.deployment_observer(operation)
         if self._feed.is_replaying and not operation.is_nested:
-            self._feed.end_replay(self._calls.open)  # Items emitted from now on are not repeats.
+            self._feed.end_replay(
+                self._calls.open_operations
+            )  # Items emitted from now on are not repeats.
 
     def _may_have_something_to_record(self, operation: DurableOperation) -> bool:
         """Return whether failures or unsent records precede an operation, which is rare."""
@@ -173,14 +175,14 @@ class Performer:
         it afterwards if it is an `@app.durable`. Any other task only gets a warning.
         """
         self._state.raise_if_stopped()  # The worker may have interrupted the step's function.
-        self._state.requeue_if_nodes_too_old(failure.error)
+        self._state.requeue_and_raise_if_nodes_too_old(failure.error)
         if failure.raftq_error is not None:
             self._state.mark_fatal_or_warn(failure.raftq_error)
 
     def _existing_or_next_position(self, operation: DurableOperation) -> int:
         """Return the position that an outcome got when it was recorded, or else use up the next."""
         has_position = operation.position != 0  # A failure usually has none yet.
-        return operation.position if has_position else self._outbox.next_position()
+        return operation.position if has_position else self._outbox.take_position()
 
     def _advance_cursor(self, operation: DurableOperation) -> None:
         """Move the cursor past an outcome that the task receives, and past its failed tries."""

@@ -92,7 +92,7 @@ class RecordReplayer:
         how = f"{overtaking_record.name!r} returned before {record.name!r}"
         if self._patches.is_from_other_code(record):
             self._state.raise_or_warn_divergence(how)
-        self._state.report_lost_order(how)
+        self._state.warn_of_changed_order(how)
 
     def _stop_at_missing_cancellation(self, record: StepRecord) -> NoReturn:
         """End the run, because it has not cancelled a call that an earlier run has cancelled.
@@ -115,7 +115,7 @@ class RecordReplayer:
         advice = f"{why}; the step runs again"
         self._attempt.warn("failure_not_replayed", step=record.name, advice=advice)
         self._outbox.withdraw(record.failure, has_dependents=True)
-        self._state.stop_and_unwind(Stop(why))
+        self._state.stop_and_raise(Stop(why))
 
     def _request_class_if_safe(self, class_name: str) -> None:
         """Store the name of a missing exception class, so that the task waits for code with it.

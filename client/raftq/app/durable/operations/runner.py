@@ -133,7 +133,7 @@ class OperationRunner:
             operation.asyncio_task = None
 
 
-def unwrap(outcome: T | BaseException) -> T:
+def value_or_raise(outcome: T | BaseException) -> T:
     """Return a value, or raise an exception with the context in which it was first raised."""
     if not isinstance(outcome, BaseException):
         return outcome

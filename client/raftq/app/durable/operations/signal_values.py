@@ -100,7 +100,7 @@ class SignalValues:
                     return True
         return False
 
-    def on_attempt_failed(self, last_step: RecordedStep | None) -> None:
+    def prepare_retry_of_malformed_signals(self, last_step: RecordedStep | None) -> None:
         """After a failed attempt, prepare the recovery from each malformed signal of this run.
 
         Args:
@@ -126,6 +126,6 @@ class SignalValues:
         prefix = "skipped: " if state is MalformedSignalState.SKIPPED else ""
         text = shortened(prefix + self._attempt.secrets.text(error.message))
         note = notes.encode(Note(malformed_signal_state=state))
-        position = self._outbox.next_position()
+        position = self._outbox.take_position()
         # The record has the format of a failure, but no replay raises it: it only carries the note.
         self._outbox.add_record(FailedStep(wait_name, position, text, is_replayed=False, note=note))

@@ -10,7 +10,7 @@ import msgspec
 
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.operations.children import Children, decode_ids
-from raftq.app.durable.operations.runner import OperationRunner, unwrap
+from raftq.app.durable.operations.runner import OperationRunner, value_or_raise
 from raftq.app.durable.operations.spawn_drafts import (
     EMPTY_SPAWN,
     DraftedSpawn,
@@ -84,7 +84,7 @@ class Spawns:
         self, driver: StepDriver, name: str, spawn: DraftedSpawn, *, is_group: bool
     ) -> list[Job[Any]]:
         """Enqueue a spawn's tasks unless an earlier run has, and return jobs with the real ids."""
-        step = unwrap(await self._replay_or_enqueue(driver, name, spawn))
+        step = value_or_raise(await self._replay_or_enqueue(driver, name, spawn))
         # The recorded ids are the real ones. A replay may list the same jobs in another order.
         recorded_ids = self._decode_ids_or_raise(step, is_group=is_group)
         indexes = self._matcher.match_drafted(step, spawn, len(recorded_ids), is_group=is_group)
@@ -97,7 +97,7 @@ class Spawns:
     ) -> list[Job[Any]]:
         """Return the jobs that an earlier run has enqueued, in the order that this run lists."""
         # The spawn has a record to replay, so there is nothing to enqueue.
-        step = unwrap(await self._replay_or_enqueue(driver, name, EMPTY_SPAWN))
+        step = value_or_raise(await self._replay_or_enqueue(driver, name, EMPTY_SPAWN))
         recorded_ids = self._decode_ids_or_raise(step, is_group=is_group)
         reordered_ids = [recorded_ids[index] for index in match.recorded_indexes]
         jobs = self._jobs_with_ids(match.templates, reordered_ids)

@@ -57,7 +57,7 @@ class StepRetries:
         if policy.attempts_max is None:
             return
         # If the function has only failed because the nodes lack a feature, that is not a try.
-        self._state.requeue_if_nodes_too_old(error)
+        self._state.requeue_and_raise_if_nodes_too_old(error)
         try_number = len(step.failed_tries) + 1
         delay_ms = policy.retry_delay_ms(error, try_number)
         if delay_ms is None:
@@ -88,7 +88,7 @@ class StepRetries:
         """
         self._failures.drop_nested(step)  # This failure replaces those of the steps nested in it.
         note = structs.replace(step.note, is_followed_by_retry=True)
-        position = self._outbox.next_position()
+        position = self._outbox.take_position()
         failed_try = self._failures.register_failure(step, position, error, note, text_prefix)
         self._outbox.add_record(failed_try)
         await self._recorder.flush(driver, self._failures.held_before(step))

@@ -10,7 +10,7 @@ from raftq.app.durable.code_changes import renamed_steps
 from raftq.app.durable.drivers.driver import CallFunction, StepDriver
 from raftq.app.durable.feeds.run_feed import RunFeed
 from raftq.app.durable.mistakes import mutated_arguments
-from raftq.app.durable.operations.runner import OperationRunner, unwrap
+from raftq.app.durable.operations.runner import OperationRunner, value_or_raise
 from raftq.app.durable.operations.step_policy import StepPolicy
 from raftq.app.durable.operations.step_retries import StepRetries
 from raftq.app.durable.recording.outbox import RecordOutbox
@@ -49,7 +49,7 @@ class StepCall(NamedTuple):
 
     def value(self, outcome: Outcome) -> Any:
         """Return the step's value, or raise its exception."""
-        return self.value_type.decode(unwrap(outcome).value, "step", self.name)
+        return self.value_type.decode(value_or_raise(outcome).value, "step", self.name)
 
 
 class Steps:

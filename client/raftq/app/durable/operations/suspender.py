@@ -116,7 +116,7 @@ class Suspender:
         """
         waits = _open_waits(driver, operation, item)
         self._warn_if_all_in_background(item, waits)
-        position = self._outbox.next_position()
+        position = self._outbox.take_position()
         request_for_all = self._request_for_all_waits(waits, position)
         self._warn_if_times_add_up(waits)
         suspension = self._choose_suspension(operation, item, request_for_all, position)
@@ -127,7 +127,7 @@ class Suspender:
         have_waits_changed = _open_waits(driver, operation, item) != waits
         if signal_record is None or have_waits_changed or self._state.is_ending:
             # A signal that was taken is not lost, because the next run finds its record.
-            self._state.stop_and_unwind(stop)
+            self._state.stop_and_raise(stop)
         self._resume_without_suspending(driver, waits, signal_record)
 
     # ------------------------------------------------------------ the request

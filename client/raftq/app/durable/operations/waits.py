@@ -14,7 +14,7 @@ from raftq.app.durable.code_changes.added_signals import AddedSignals
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.contexts import ExceptionContexts
 from raftq.app.durable.mistakes.sleep_races import SleepRaces
-from raftq.app.durable.operations.runner import OperationRunner, unwrap
+from raftq.app.durable.operations.runner import OperationRunner, value_or_raise
 from raftq.app.durable.operations.suspender import Suspender
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.notes import Note
@@ -110,7 +110,7 @@ class Waits:
             find_substitute=find_substitute,
             before_return=partial(self._reconcile_with_changed_code, driver, item),
         )
-        record = unwrap(outcome)
+        record = value_or_raise(outcome)
         has_timed_out = record.kind is StepKind.TIMEOUT
         have_children_finished = record.kind is StepKind.TASKS
         if has_timed_out or have_children_finished:  # `WaitTimeout` or `TaskFailed` may follow.

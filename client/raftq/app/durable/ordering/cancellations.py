@@ -10,6 +10,7 @@ import asyncio
 from typing import Any, Final
 
 from raftq.app.durable.records.loaded import LoadedRecords
+from raftq.app.durable.records.notes import CancellationMoment
 from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
@@ -29,8 +30,8 @@ class DeferredCancellations:
         """An earlier run is known to have received the outcomes up to this position."""
         self._cancelled_asyncio_tasks: Final[set[asyncio.Task[Any] | None]] = set()
         """The asyncio tasks whose cancellation is deferred."""
-        self.point_replayed_in_this_iteration: tuple[int, int] | None = None
-        """The `Note.cancellation_point` of a cancellation that this loop iteration has replayed.
+        self.moment_replayed_in_this_iteration: CancellationMoment | None = None
+        """The `Note.cancellation_moment` of a cancellation that this loop iteration has replayed.
         Cancellations that originally came in the same iteration have the same point."""
 
     @property
@@ -115,7 +116,7 @@ class DeferredCancellations:
         """Return whether this loop iteration has replayed a cancellation that once came separately.
 
         Replayed steps take no time, so two timeouts that once expired apart can expire together.
-        Cancellations that really came together have the same `cancellation_point`.
+        Cancellations that really came together have the same `cancellation_moment`.
         """
-        other_point = self.point_replayed_in_this_iteration
-        return other_point is not None and other_point != cancellation.note.cancellation_point
+        other_point = self.moment_replayed_in_this_iteration
+        return other_point is not None and other_point != cancellation.note.cancellation_moment

@@ -101,7 +101,7 @@ class Stalls:
         if latest is None:
             return
         # Both values are times since the start of the run.
-        was_called_during_operation = latest.note.woken_after_ms > operation.note.woken_after_ms
+        was_called_during_operation = latest.note.woken_at_run_ms > operation.note.woken_at_run_ms
         if was_called_during_operation:
             operation.note.other_open_call = _call_of(latest)
 
@@ -177,7 +177,7 @@ class Stalls:
             else:
                 queue.clear()  # Once the order is lost, further stalls cannot restore it.
                 how = f"{returning.name!r} returned before the call of {expected.call.name!r}"
-                self._state.report_lost_order(how)
+                self._state.warn_of_changed_order(how)
         return 0.0
 
     def _has_repeated(self, expected: _ExpectedCall) -> bool:
@@ -200,7 +200,7 @@ class Stalls:
         If the original run made the call after a timer, 2 s into the run, that timer took at most
         2 s. The replay allows those 2 s and a grace period.
         """
-        timer_seconds_max = call.woken_after_ms / 1_000
+        timer_seconds_max = call.woken_at_run_ms / 1_000
         if self._is_strict:
             return timer_seconds_max + OVERDUE_SECONDS
         # A lenient task may skip the call, so it waits only if a timer or I/O preceded that, and in
@@ -236,4 +236,4 @@ def _calls_after_timer_or_io(records: Iterable[StepRecord]) -> deque[_ExpectedCa
 
 def _call_of(source: StepRecord | DurableOperation) -> DelayedCall:
     """Return the name, the delay and the origin of the call behind a record or an operation."""
-    return DelayedCall(source.name, source.note.woken_after_ms, source.note.is_from_subtask)
+    return DelayedCall(source.name, source.note.woken_at_run_ms, source.note.is_from_subtask)

@@ -24,7 +24,7 @@ from raftq.app.durable.ordering.cancellations import DeferredCancellations
 from raftq.app.durable.ordering.idle_detector import IdleDetector
 from raftq.app.durable.ordering.stalls import Stalls
 from raftq.app.durable.ordering.tickets import ReturnQueue, Turn, TurnTicket, first_to_suspend
-from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.notes import CancellationMoment, Note
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.operation import DurableOperation
@@ -98,8 +98,8 @@ class Turns:
         """Counts the event-loop iterations in which `_advance` has run."""
         self._last_call_or_return_at = time.monotonic()
         has_time_passed = attempt.elapsed_ms > _BLOCKING_GAP_SECONDS * 1_000
-        self._woken_after_ms = attempt.elapsed_ms if has_time_passed else 0
-        """The `Note.woken_after_ms` of the calls that are made before the next return."""
+        self._woken_at_run_ms = attempt.elapsed_ms if has_time_passed else 0
+        """The `Note.woken_at_run_ms` of the calls that are made before the next return."""
         self._scheduled_advance: asyncio.Handle | None = None
 
     # ------------------------------------------------------------ calls and returns
@@ -135,8 +135,8 @@ class Turns:
         # If all coroutines were waiting, only a timer or I/O can have woken one. A gap in time
         # reveals a blocking wait, such as `time.sleep`.
         if self._is_known_idle or now - self._last_call_or_return_at > _BLOCKING_GAP_SECONDS:
-            self._woken_after_ms = max(self._attempt.elapsed_ms, 1)  # 0 means "no timer or I/O".
-        note.woken_after_ms = self._woken_after_ms
+            self._woken_at_run_ms = max(self._attempt.elapsed_ms, 1)  # 0 means "no timer or I/O".
+        note.woken_at_run_ms = self._woken_at_run_ms
         note.called_after_position = self._highest_returned_position
 
     def on_ended(self, operation: DurableOperation) -> None:
@@ -147,7 +147,7 @@ class Turns:
         operation.is_cancelled_by_timer = self._is_known_idle and not ticket.is_cancelled_by_outcome
         self._warn_if_step_missed_wait_timeout(operation)
         self._mark_active(time.monotonic())
-        self._woken_after_ms = 0  # The next calls follow this outcome, and not a timer or I/O.
+        self._woken_at_run_ms = 0  # The next calls follow this outcome, and not a timer or I/O.
         if self._tickets and not self._loop.is_closed():
             self._deliver_simultaneous_cancellations(operation)
             self._schedule_advance()
@@ -185,26 +185,26 @@ class Turns:
         Their records then have the same cancellation point.
         """
         deferred = self._deferred_cancellations
-        point = _recorded_cancellation_point(ended)
+        point = _recorded_cancellation_moment(ended)
         # A cancellation with another point must now wait for a later iteration.
-        deferred.point_replayed_in_this_iteration = point
+        deferred.moment_replayed_in_this_iteration = point
         if point is None or deferred.is_empty:
             return
         for ticket in self._return_queue.in_order():
             if (
-                _recorded_cancellation_point(ticket.operation) == point
+                _recorded_cancellation_moment(ticket.operation) == point
                 and ticket.is_waiting_for(Turn.RETURN)
                 and deferred.has_cancellation_for(ticket.operation)
             ):
                 self._grant_return(ticket)
 
     @property
-    def cancellation_point(self) -> tuple[int, int]:
+    def cancellation_moment(self) -> CancellationMoment:
         """When an operation is cancelled now: after which position, and in which loop iteration.
 
-        Its record stores this as `Note.cancellation_point`, so that a replay can repeat the order.
+        Its record stores this as `Note.cancellation_moment`, so that a replay can repeat the order.
         """
-        return self._highest_returned_position, self._loop_iteration_count
+        return CancellationMoment(self._highest_returned_position, self._loop_iteration_count)
 
     # ------------------------------------------------------------ waiting for a turn
 
@@ -409,7 +409,7 @@ class Turns:
     def _start_loop_iteration(self) -> None:
         """Keep later cancellations from counting as simultaneous with the earlier ones."""
         self._loop_iteration_count += 1  # The records of new cancellations store this number.
-        self._deferred_cancellations.point_replayed_in_this_iteration = None
+        self._deferred_cancellations.moment_replayed_in_this_iteration = None
 
     def _on_became_idle(self) -> None:
         """Remember that the task has finished reacting to the last outcome, and is waiting."""
@@ -455,11 +455,11 @@ class Turns:
     def _seconds_for_missing_cancellation(self, ticket: TurnTicket) -> float:
         """Return how long to wait for the task to cancel an operation, as the original run did."""
         record = ticket.operation.loaded_record
-        if record is None or record.note.cancelled_after_ms is None:
+        if record is None or record.note.cancelled_at_run_ms is None:
             return 0.0  # No earlier run has cancelled it.
         if self._deferred_cancellations.has_cancellation_for(ticket.operation):
             return 0.0  # The task has already cancelled it, and only the delivery is left.
-        expected_at = ticket.called_at + record.note.cancelled_after_ms / 1_000
+        expected_at = ticket.called_at + record.note.cancelled_at_run_ms / 1_000
         return self._stalls.seconds_for_cancellation(expected_at)
 
     def _let_new_operations_begin(self) -> None:
@@ -512,10 +512,10 @@ class Turns:
             ticket.wake_up.set_result(None)
 
 
-def _recorded_cancellation_point(operation: DurableOperation) -> tuple[int, int] | None:
+def _recorded_cancellation_moment(operation: DurableOperation) -> CancellationMoment | None:
     """Return when an earlier run cancelled an operation, or None if none did."""
     record = operation.loaded_record
-    return None if record is None else record.note.cancellation_point
+    return None if record is None else record.note.cancellation_moment
 
 
 def _has_raised_suspended(finished: asyncio.Future[Any]) -> bool:

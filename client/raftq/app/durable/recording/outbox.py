@@ -31,7 +31,7 @@ class PendingMarker(NamedTuple):
     position: int
     operation: DurableOperation
     """The first new operation after that answer."""
-    implied_by_step: str
+    skippable_at_step: str
     """The operation whose call lets a replay skip the marker; see `RecordOutbox.add_marker`."""
 
 
@@ -75,7 +75,7 @@ class RecordOutbox:
             _step_and_code(record.name, record.note) for record in records.unfinished_steps
         }
 
-    def next_position(self) -> int:
+    def take_position(self) -> int:
         """Take the next free position in the order of the task's outcomes."""
         position = next(self._free_positions)
         self._unrecorded_steps.renumber_after(position)
@@ -90,16 +90,16 @@ class RecordOutbox:
         self._period_by_position.setdefault(stored.position, (now, now))
         self.records.append(stored)
 
-    def add_marker(self, name: str, operation: DurableOperation, implied_by_step: str) -> None:
+    def add_marker(self, name: str, operation: DurableOperation, skippable_at_step: str) -> None:
         """Queue the marker of a patch, which records that `run.patched` has returned True.
 
         Args:
             name: The step name under which the marker is stored: a prefix and the patch's name.
             operation: The first new operation after that answer. The marker is recorded before it.
-            implied_by_step: The step whose call a replay accepts in place of `run.patched`, so that
+            skippable_at_step: The step whose call a replay accepts in place of `run.patched`, so that
                 the `if` can be deleted later. A name that no step has disables this.
         """
-        self.markers[name] = PendingMarker(self.next_position(), operation, implied_by_step)
+        self.markers[name] = PendingMarker(self.take_position(), operation, skippable_at_step)
         self.marker_count += 1
 
     def replace_note(self, stored: FailedStep, note: Note) -> None:
@@ -121,8 +121,8 @@ class RecordOutbox:
         """
         note = self._note_for_withdrawal(stored)
         if has_dependents:  # The records between the failure and this position become optional.
-            note.last_dependent_position = self.next_position()
-        note.repair_position = repair_position
+            note.last_dependent_position = self.take_position()
+        note.reordered_until_position = repair_position
         # An empty note is omitted, because the cluster can evict only failures without a note.
         encoded = b"" if note == Note() else notes.encode(note)
         self.records.append(
@@ -139,7 +139,7 @@ class RecordOutbox:
         It may have had its effect, so `run.patched` must not later choose a branch without it.
         """
         note = notes.encode(step.note)
-        stored = FailedStep(step.name, self.next_position(), text, is_replayed=False, note=note)
+        stored = FailedStep(step.name, self.take_position(), text, is_replayed=False, note=note)
         self.record_as_started(stored)
 
     def remove_sent(self, sent: Iterable[FailedStep]) -> None:
@@ -194,7 +194,7 @@ class RecordOutbox:
 
     def interrupted_steps(self) -> list[InterruptedStep]:
         """Number and return the started steps without a record, for a stopping worker to send."""
-        return self._unrecorded_steps.as_interrupted(self.next_position)
+        return self._unrecorded_steps.as_interrupted(self.take_position)
 
 
 def _note_of_started_step(call_note: Note) -> Note:

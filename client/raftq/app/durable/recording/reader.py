@@ -25,7 +25,7 @@ class StepReader:
         has_records = bool(stored.steps or stored.failures or stored.restarts)
         if not has_records:
             # The lease reported records, and the cluster drops them when a task finishes.
-            self._state.abandon_run("the task has finished since it was leased")
+            self._state.abandon_and_raise("the task has finished since it was leased")
         needs_decoding = self._uses_codec or has_encoded(stored)
         if not needs_decoding:
             return stored

@@ -118,7 +118,7 @@ class StepRecorder:
         if stored != "" and not stored.startswith(TEMPORARY_DIVERGENCE_PREFIX):
             return stored
         # A changed order of concurrent operations comes last, because a divergence may cause it.
-        return self._state.lost_order or ""
+        return self._state.changed_order_message or ""
 
     async def require_step_support(self, driver: StepDriver) -> None:
         """Do nothing, because these nodes support steps. `OldNodesRecorder` has to check."""
@@ -161,7 +161,7 @@ class StepRecorder:
         reply = await self._checkpoint(driver, step, ended_at, encoded, follow_ups_by_queue)
         self._remember_step(reply.step, is_new=reply.is_new)
         if self.simulates_crash_after_step:
-            self._state.abandon_run(f"the test killed the worker after step {step.name!r}")
+            self._state.abandon_and_raise(f"the test killed the worker after step {step.name!r}")
 
         if not self._uses_codec:
             return reply.step
@@ -172,7 +172,7 @@ class StepRecorder:
 
     def _assign_position(self, driver: StepDriver, step: DurableOperation) -> None:
         """Give a step the next position. Concurrent steps return to the task in that order."""
-        step.position = self._outbox.next_position()
+        step.position = self._outbox.take_position()
         if driver.turns is not None:  # Only async operations can be concurrent.
             driver.turns.queue_for_return(step)
 
@@ -406,9 +406,9 @@ class StepRecorder:
         try:
             return await driver.send(request)
         except LeaseLost as error:
-            self._state.abandon_run(error.message)
+            self._state.abandon_and_raise(error.message)
         except RequestError as error:
-            self._state.requeue_if_nodes_too_old(error)
+            self._state.requeue_and_raise_if_nodes_too_old(error)
             if isinstance(error, Conflict):
                 raise  # A child's unique key is taken. That is not a misuse, and may change.
             raise InvalidStep(f"{what} was not recorded: {error.message}") from None
@@ -431,7 +431,7 @@ def _note_of_marker(marker: PendingMarker) -> Note:
         # From where and when, which a replay needs to order concurrent operations.
         is_from_subtask=next_call.is_from_subtask,
         called_after_position=next_call.called_after_position,
-        woken_after_ms=next_call.woken_after_ms,
+        woken_at_run_ms=next_call.woken_at_run_ms,
         # Where code without the patch may pass the marker.
-        implied_by_step=marker.implied_by_step,
+        skippable_at_step=marker.skippable_at_step,
     )

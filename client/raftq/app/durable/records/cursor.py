@@ -84,7 +84,7 @@ class ReplayCursor:
         marker of "tax" any more. Calling "add-tax" then counts as calling the marker.
         """
         for marker in self._records.patch_markers.values():
-            if marker.note.implied_by_step == name:
+            if marker.note.skippable_at_step == name:
                 # Code that is older than the marker cannot be the code that deleted the `if`.
                 is_from_newer_code = marker.note.version > self._records.replay_version
                 if not is_from_newer_code:

@@ -43,7 +43,7 @@ class LoadedRecords:
     """The records that a replay returns, in the order in which the task received them."""
     unfinished_steps: list[StepRecord]
     """The records of steps that have started and still have no outcome, so they run again."""
-    of_all_calls: list[StepRecord]
+    call_records: list[StepRecord]
     """The records of all operations that the task is known to have called."""
     reordered_by_repairs: set[StepRecord]
     """The outcomes whose calls a repair may have put into another order."""
@@ -98,7 +98,7 @@ class LoadedRecords:
 
     def _index_calls(self, failures: list[StepRecord], completed: list[StepRecord]) -> None:
         """Index the records of the task's operations, by name and in the order of a replay."""
-        replayed = [failure for failure in failures if failure.is_replayed] + completed
+        replayed = [failure for failure in failures if failure.is_replayable] + completed
         obsolete_handler_ranges = _obsolete_handler_ranges(failures)
         self.by_name = _group_by_name(replayed)
         for records_of_name in self.by_name.values():
@@ -111,7 +111,7 @@ class LoadedRecords:
             if record.name not in self.by_name  # Otherwise the step has an outcome by now.
             and not _is_within(record, obsolete_handler_ranges)
         ]
-        self.of_all_calls = self.outcomes + self.unfinished_steps
+        self.call_records = self.outcomes + self.unfinished_steps
         self.reordered_by_repairs = _reordered_by_repairs(self.outcomes, failures)
 
     def _index_code_changes(self, failures: list[StepRecord], completed: list[StepRecord]) -> None:
@@ -136,7 +136,7 @@ class LoadedRecords:
         can replay it. A patch that was already in `dropped_patches` is not required.
         """
         required: dict[str, PatchStage] = {}
-        for record in self.of_all_calls:
+        for record in self.call_records:
             # An operator override lets any code continue despite the records before it.
             if record.note.declared_patches and record.position > self.override_position:
                 for patch, stage in record.note.declared_patches.items():
@@ -159,7 +159,7 @@ class LoadedRecords:
 
     def _mark_required_records(self) -> None:
         """Mark the records that this code must repeat, and list those that only older code must."""
-        for record in self.of_all_calls:
+        for record in self.call_records:
             record.is_required = self._is_required(record)
         self.from_older_code = []
         if self.is_strict:
@@ -213,7 +213,7 @@ class LoadedRecords:
         If an operator has let older code continue the task, only the calls since then count.
         """
         since_override = [
-            record for record in self.of_all_calls if record.position > self.override_position
+            record for record in self.call_records if record.position > self.override_position
         ]
         return max([record.note.version for record in since_override], default=LENIENT_VERSION)
 
@@ -222,7 +222,7 @@ class LoadedRecords:
         marker = self.patch_markers.get(patch)  # A marker itself stands for the answer True.
         answered = [
             record
-            for record in self.of_all_calls
+            for record in self.call_records
             if patch in record.patch_answers or record is marker
         ]
         return max(answered, key=lambda record: record.position, default=None)
@@ -343,9 +343,9 @@ def _reordered_by_repairs(
     outcome between the failure and its repair.
     """
     failure_to_repair_ranges = [
-        range(failure.position, failure.note.repair_position + 1)
+        range(failure.position, failure.note.reordered_until_position + 1)
         for failure in failures
-        if failure.note.repair_position > 0  # Only a repair sets it.
+        if failure.note.reordered_until_position > 0  # Only a repair sets it.
     ]
     if not failure_to_repair_ranges:  # Most tasks were never repaired.
         return set()

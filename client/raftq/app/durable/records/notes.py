@@ -1,7 +1,7 @@
 """What a worker stores with a step or a failure in order to replay it."""
 
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct, field
@@ -23,11 +23,19 @@ class MalformedSignalState(Enum):
     """The wait has taken a later signal instead."""
 
 
+class CancellationMoment(NamedTuple):
+    """When the task cancelled an operation. Operations that it cancelled together have the same."""
+
+    last_received_position: int
+    """The highest position that the task had received by then, other than cancellations."""
+    loop_iteration: int
+
+
 class DelayedCall(Struct, array_like=True, gc=False):
     """A call that the task made only after a timer or I/O, with the fields of its note."""
 
     name: str
-    woken_after_ms: int
+    woken_at_run_ms: int
     is_from_subtask: bool
 
 
@@ -36,14 +44,14 @@ class RepairProgress(Struct, array_like=True, gc=False):
 
     request: bytes
     """The value of the operator's signal, which identifies the request."""
-    hidden_positions: list[int] = []
+    positions_to_hide: list[int] = []
     """The positions of the failures that the check replays as running steps. It is empty before the
     first dry run and after a rejection."""
-    withdrawn_positions: list[int] = []
+    positions_to_withdraw: list[int] = []
     """Those of them whose steps then run again."""
-    can_continue: bool = False
+    would_retry_begin_step: bool = False
     """Whether an ordinary retry would begin a step, such as a refund that has not finished."""
-    call_name_digests: list[int] = []
+    baseline_name_digests: list[int] = []
     """The digests of the names that the task calls if it receives all of its failures."""
 
 
@@ -75,7 +83,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """Whether it was called by a subtask: an asyncio task that the task's function has started."""
     called_after_position: int = field(default=0, name="p")
     """The highest position that the task had received when it made the call."""
-    woken_after_ms: int = field(default=0, name="t")
+    woken_at_run_ms: int = field(default=0, name="t")
     """If a timer or I/O outside of steps preceded the call, how long the run had lasted by then."""
     other_open_call: DelayedCall | None = field(default=None, name="h")
     """The latest delayed call that preceded this outcome, and had no outcome of its own yet."""
@@ -98,7 +106,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """The patches that the code declared."""
     has_competing_wait: bool = field(default=False, name="q")
     """Whether an earlier wait for one of the same signals was open."""
-    implied_by_step: str = field(default="", name="w")
+    skippable_at_step: str = field(default="", name="w")
     """For the marker of a patch, the operation at which code without that patch may pass it."""
     is_operator_override: bool = field(default=False, name="z")
     """Whether an operator has added the record, to let older code continue the task."""
@@ -109,26 +117,29 @@ class Note(Struct, omit_defaults=True, gc=False):
     """Whether the step was tried again by its own options, so that the task never saw this."""
     is_last_try: bool = field(default=False, name="f")
     """Whether the step's own tries are used up."""
-    cancelled_after_ms: int | None = field(default=None, name="x")
+    cancelled_at_run_ms: int | None = field(default=None, name="x")
     """If the task cancelled the operation, how long the run had lasted by then."""
-    cancellation_point: tuple[int, int] | None = field(default=None, name="y")
-    """The highest position that the task had received by then, other than cancellations, and a
-    number that the cancellations of one event-loop iteration share."""
+    cancellation_moment: CancellationMoment | None = field(default=None, name="y")
     last_dependent_position: int = field(default=0, name="g")
     """For a failure that is no longer replayed, the last position that may have depended on it."""
-    repair_position: int = field(default=0, name="ra")
+    reordered_until_position: int = field(default=0, name="ra")
     """For a failure that a repair has withdrawn, the last position before that repair."""
     malformed_signal_state: MalformedSignalState | None = field(default=None, name="m")
     repair: RepairProgress | None = field(default=None, name="rp")
 
     @property
+    def is_from_durable_task(self) -> bool:
+        """Whether an `@app.durable` made the call. An `@app.task` has no version."""
+        return self.version != LENIENT_VERSION
+
+    @property
     def is_cancellation(self) -> bool:
-        return self.cancelled_after_ms is not None
+        return self.cancelled_at_run_ms is not None
 
     @property
     def follows_timer_or_io(self) -> bool:
         """Whether the task made the call only after a timer or I/O outside of steps."""
-        return self.woken_after_ms != 0
+        return self.woken_at_run_ms != 0
 
     @property
     def is_spawn(self) -> bool:

@@ -25,7 +25,7 @@ class RecordKind(Enum):
     OPERATOR_OVERRIDE = auto()
     """An operator let older code continue the task, so no earlier record is checked any more."""
 
-    # It stores these as failures with `is_replayed`, so a call of their name gets them.
+    # It stores these as failures with `is_replayable`, so a call of their name gets them.
     FAILURE = auto()
     """The operation raised an exception, which every replay raises again."""
     CANCELLATION = auto()
@@ -33,7 +33,7 @@ class RecordKind(Enum):
     FAILED_TRY = auto()
     """One try of a step with `max_attempts` failed. It is counted, but the task never saw it."""
 
-    # It stores these as failures without `is_replayed`, so no replay raises them.
+    # It stores these as failures without `is_replayable`, so no replay raises them.
     UNFINISHED = auto()
     """The step was interrupted, or its failure was withdrawn. It may have had an effect, and it
     runs again."""
@@ -76,7 +76,7 @@ class StepRecord:
         return self.kind in _COMPLETED
 
     @property
-    def is_replayed(self) -> bool:
+    def is_replayable(self) -> bool:
         """Whether a call of its name gets this record. Otherwise that call runs again."""
         return self.kind in _REPLAYED
 
@@ -109,10 +109,9 @@ class StepRecord:
         If one has position 5, but the task had only received position 2 by then, its key is (2, 5).
         It sorts between (2, 0) and (3, 0).
         """
-        if self.note.cancellation_point is None:
+        if self.note.cancellation_moment is None:
             return self.position, 0
-        last_received_position, _loop_iteration = self.note.cancellation_point
-        return last_received_position, self.position
+        return self.note.cancellation_moment.last_received_position, self.position
 
     @property
     def patch_answers(self) -> dict[str, bool]:
@@ -142,7 +141,7 @@ def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
 
 
 def _kind_of_completed_step(note: Note) -> RecordKind:
-    if note.implied_by_step:  # Only the marker of a patch has this field.
+    if note.skippable_at_step:  # Only the marker of a patch has this field.
         return RecordKind.PATCH_MARKER
     if note.is_operator_override:
         return RecordKind.OPERATOR_OVERRIDE

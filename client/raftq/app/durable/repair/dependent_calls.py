@@ -42,7 +42,7 @@ class DependentCalls:
         self._hidden_names: Final = [failure.name for failure in hidden_failures]
         self._records_after_failures: Final = [
             record
-            for record in records.of_all_calls
+            for record in records.call_records
             if record.position > hidden_failures[0].position
             and record.name not in self._hidden_names
         ]

@@ -63,7 +63,7 @@ class Repair:
         self.is_dry_run = False
 
     @property
-    def is_first_dry_run(self) -> bool:
+    def is_baseline_dry_run(self) -> bool:
         """Whether this is the first of the two dry runs, which replays the records as they are."""
         return not self.request.has_chosen_failures
 
@@ -80,7 +80,7 @@ class Repair:
             function_task: Any = self._attempt.function_thread_or_task
             loop = asyncio.get_running_loop()
             loop.call_later(_UNWIND_SECONDS, self._cancel_unless_ended, function_task)
-        self._state.stop_and_unwind(END_OF_DRY_RUN)
+        self._state.stop_and_raise(END_OF_DRY_RUN)
 
     def _cancel_unless_ended(self, function_task: asyncio.Task[Any]) -> None:
         """Cancel the task's function if it is still running after the end of its dry run."""

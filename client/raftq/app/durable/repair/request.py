@@ -44,7 +44,7 @@ def _progress_unless_closed(
     if stored_progress is None or stored_progress.request != request:
         return RepairProgress(request)  # No run has worked on this request yet.
     # A request is closed, for example after a rejection, by storing it without chosen failures.
-    return stored_progress if stored_progress.hidden_positions else None
+    return stored_progress if stored_progress.positions_to_hide else None
 
 
 def _first_replayed_failure(stored: StepList) -> FailedStep | None:
@@ -69,7 +69,7 @@ class RepairRequest:
         self.progress: Final = progress
         self._stored: Final = stored
         self._outbox: Final = outbox
-        self._hidden_positions: Final = set(progress.hidden_positions)
+        self._hidden_positions: Final = set(progress.positions_to_hide)
         self._last_position_before_repair: Final = LoadedRecords(stored, version).last_position
 
     @property
@@ -96,12 +96,12 @@ class RepairRequest:
         """Return a failure in the form that the real repair stores, which no replay raises."""
         note = notes.decode(failure.note)
         # A step that runs again can change the order of the calls between its failure and here.
-        note.repair_position = self._last_position_before_repair
+        note.reordered_until_position = self._last_position_before_repair
         return structs.replace(failure, is_replayed=False, note=notes.encode(note))
 
     def withdraw_chosen_failures(self) -> None:
         """Carry out the repair, so that the steps which the first dry run has chosen run again."""
-        chosen_positions = set(self.progress.withdrawn_positions)
+        chosen_positions = set(self.progress.positions_to_withdraw)
         for failure in self.hidden_failures():
             if failure.position in chosen_positions:
                 self._outbox.withdraw(

@@ -109,7 +109,7 @@ class DurableAttempt:
         self._time_limit_started_at = time.monotonic()
 
     @property
-    def nodes_version_min(self) -> int:
+    def known_entry_version(self) -> int:
         """The version of the log's entry format that the cluster is known to support.
 
         It is inferred from the newest feature that the lease reports as available.

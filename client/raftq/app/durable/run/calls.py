@@ -34,9 +34,9 @@ class Calls:
         """The name of each step, by the name from which its idempotency key is derived."""
         self.has_begun_new_operation = False
         """Whether this run has started a new operation."""
-        self.open: Final[dict[DurableOperation, None]] = {}
+        self.open_operations: Final[dict[DurableOperation, None]] = {}
         """The operations that were called and have not returned, in the order of their calls."""
-        self.last_received_step: RecordedStep | None = None
+        self.last_returned_record: RecordedStep | None = None
         """The step that the task received last, unless another operation has started since."""
         self.waits: Final[dict[str, tuple[WaitItem, Any]]] = {}
         """By name, the waits and the types of their signals, for the deployment check."""
@@ -57,7 +57,7 @@ class Calls:
                 "name, for example with the loop's counter in it"
             )
         if operation is not None:
-            self.open[operation] = None
+            self.open_operations[operation] = None
 
     def reserve_idempotency_key(self, name: str, original_name: str) -> None:
         """Reserve a step's idempotency key, or raise InvalidStep if another step has it.
@@ -93,7 +93,7 @@ class Calls:
 
     def mark_started(self, operation: DurableOperation) -> None:
         """Mark a new operation as started, when it begins to do its work."""
-        self.last_received_step = None
+        self.last_returned_record = None
         self.has_begun_new_operation = True
         operation.began_at = time.monotonic()
 
@@ -102,17 +102,17 @@ class Calls:
 
         A task may therefore catch the failure of "pay" and call "pay" again.
         """
-        self.open.pop(operation, None)
+        self.open_operations.pop(operation, None)
         self._open_sql_steps.pop(operation, None)
         if isinstance(outcome, RecordedStep):
             self._owner_by_name[operation.name] = None  # Still reserved, but no longer open.
-            self.last_received_step = outcome
+            self.last_returned_record = outcome
         else:
             self._owner_by_name.pop(operation.name, None)
 
     def running_steps(self) -> list[DurableOperation]:
         """Return the open steps and spawns that have started."""
-        return [operation for operation in list(self.open) if operation.is_running]
+        return [operation for operation in list(self.open_operations) if operation.is_running]
 
     def watch_sql_step(self, operation: DurableOperation) -> None:
         """Start to watch an async SQL step for a cancellation, until it is closed.

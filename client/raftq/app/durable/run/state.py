@@ -60,7 +60,7 @@ class RunState:
         # How the replay has differed from the records.
         self.divergence: str | None = None
         """The first divergence of this run."""
-        self.lost_order: str | None = None
+        self.changed_order_message: str | None = None
         """The first change in the order of concurrent operations."""
         self.missing_class_name = ""
         """The class of a recorded exception, or of a part of one, whose absence ends the run."""
@@ -96,12 +96,12 @@ class RunState:
     def raise_if_stopped(self) -> None:
         """Raise `Suspended` if the run has stopped or failed, or the worker is ending it."""
         if (stop := self.stop) is not None:
-            self.stop_and_unwind(stop)
+            self.stop_and_raise(stop)
         if (suspension := self._pending_suspension) is not None:
             # A wait is trying to continue without it, which fails if anything else is called.
-            self.stop_and_unwind(suspension)
+            self.stop_and_raise(suspension)
         if self._attempt.is_lost_or_stopping:
-            self.abandon_run("the worker is stopping the attempt, or has lost its lease")
+            self.abandon_and_raise("the worker is stopping the attempt, or has lost its lease")
         if self.fatal_error is not None:
             # Do not raise the error itself: a loop with `except Exception` would catch it forever.
             raise Suspended(f"the attempt has failed: {self.fatal_error}") from None
@@ -119,17 +119,17 @@ class RunState:
         self.stop = self.stop or stop
         return self.stop
 
-    def stop_and_unwind(self, stop: Stop) -> NoReturn:
+    def stop_and_raise(self, stop: Stop) -> NoReturn:
         """Stop the run, and unwind the task's code with `Suspended`."""
         raise Suspended(self.stop_unless_stopped(stop).reason) from None
 
-    def abandon_run(self, reason: str) -> NoReturn:
+    def abandon_and_raise(self, reason: str) -> NoReturn:
         """Stop the run so that it records nothing more, as after a crash. Raise `Suspended`."""
-        self.stop_and_unwind(Stop(reason, is_abandoned=True))
+        self.stop_and_raise(Stop(reason, is_abandoned=True))
 
-    def stop_and_fail_attempt(self, error: RaftqError) -> NoReturn:
+    def fail_attempt_and_raise(self, error: RaftqError) -> NoReturn:
         """Abandon the run, and fail the attempt with `error`. The task only sees `Suspended`."""
-        self.stop_and_unwind(Stop(error.message, is_abandoned=True, error=error))
+        self.stop_and_raise(Stop(error.message, is_abandoned=True, error=error))
 
     @contextmanager
     def suspend_on_error_or_new_call(self, suspension: Stop) -> Generator[None]:
@@ -144,7 +144,7 @@ class RunState:
             yield
         except RaftqError:
             # The request was only a shortcut, so the task receives `Suspended` and not its error.
-            self.stop_and_unwind(suspension)
+            self.stop_and_raise(suspension)
         except BaseException:  # For example, a cancellation or a time limit, which must propagate.
             self.stop_unless_stopped(suspension)
             raise
@@ -156,14 +156,14 @@ class RunState:
         try:
             return await work
         except CodecError as error:
-            self.stop_and_fail_attempt(error)
+            self.fail_attempt_and_raise(error)
 
     async def abandon_if_lease_is_lost(self, read: Awaitable[T]) -> T:
         """Return the reply to a read, or abandon the run if its lease or its task is gone."""
         try:
             return await read
         except (LeaseLost, UnknownTask) as error:
-            self.abandon_run(error.message)
+            self.abandon_and_raise(error.message)
 
     def require_nodes_since(self, version: int, feature: str) -> None:
         """Stop the run and requeue the task if the cluster's nodes are too old for a feature.
@@ -172,20 +172,20 @@ class RunState:
             version: The entry version that introduced the feature, such as `Since.FEEDS`.
             feature: Its name in the error message, such as "emit".
         """
-        if self._attempt.nodes_version_min >= version:
+        if self._attempt.known_entry_version >= version:
             return
         if self.has_function_ended:
             # A hook has made this call after the function, so there is no run left to stop.
             raise nodes_too_old(feature)
-        self.requeue_if_nodes_too_old(nodes_too_old(feature))
+        self.requeue_and_raise_if_nodes_too_old(nodes_too_old(feature))
 
-    def requeue_if_nodes_too_old(self, error: BaseException) -> None:
+    def requeue_and_raise_if_nodes_too_old(self, error: BaseException) -> None:
         """Stop the run and requeue the task if `error` only means that the nodes are too old.
 
         An upgrade ends such an error, so it must not be recorded. Any other error is ignored.
         """
         if stop := stop_for_upgrade(error):
-            self.stop_and_unwind(stop)
+            self.stop_and_raise(stop)
 
     # ------------------------------------------------------------ errors and divergences
 
@@ -225,7 +225,7 @@ class RunState:
             f"{how}; {advice}, and declare a change of the code with patches=[…] and run.patched"
         )
 
-    def report_lost_order(self, how: str) -> None:
+    def warn_of_changed_order(self, how: str) -> None:
         """Log a warning that concurrent operations ran in another order than the recorded one.
 
         The replay continues, because the order matters only if they are in a race.
@@ -234,7 +234,7 @@ class RunState:
             how: What differs, such as "'b' returned before 'a'".
         """
         text = f"it continued although {how}, which matters only if the two are in a race"
-        self.lost_order = self.lost_order or shortened(text)
+        self.changed_order_message = self.changed_order_message or shortened(text)
         self._attempt.warn("replay_order_lost", divergence=how, advice=_ORDER_ADVICE)
 
     def raise_or_warn_divergence(self, how: str, from_step: str = "") -> None:

@@ -174,7 +174,7 @@ class Transaction:
         step.is_running = True  # A running step keeps the task from being suspended meanwhile.
         has_committed = await self._fence_or_record_commit()
         if has_committed:
-            self._state.stop_and_unwind(
+            self._state.stop_and_raise(
                 Stop(f"step {step.name!r} had committed when it was interrupted")
             )
 
@@ -349,7 +349,7 @@ class Transaction:
         status = await self._state.abandon_if_lease_is_lost(request)
         holds_lease = status.token == self._attempt.token and status.state is TaskState.LEASED
         if not holds_lease:
-            self._state.abandon_run("the attempt has lost its lease")
+            self._state.abandon_and_raise("the attempt has lost its lease")
         return status
 
     @property
@@ -445,7 +445,7 @@ class Transaction:
 
     def _raise_attempt_failure(self, error: Exception) -> NoReturn:
         """Fail the attempt with an error that the task's handlers never receive."""
-        self._state.stop_and_unwind(
+        self._state.stop_and_raise(
             Stop(f"the attempt fails at step {self._step.name!r}", error=error)
         )
 

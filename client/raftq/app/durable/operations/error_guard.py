@@ -17,7 +17,7 @@ from raftq.common.asyncio_internals import running_loop
 from raftq.protocol.errors import RaftqError
 
 
-class Boundary:
+class OperationErrorGuard:
     """A context manager around each call that the task makes of an operation."""
 
     def __init__(
