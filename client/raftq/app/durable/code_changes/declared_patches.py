@@ -7,13 +7,10 @@ before the function is called, whether this code has the branches that the task 
 - A task that is or may be on the old branch does not continue on code that has retired the patch.
 """
 
+from enum import Enum, auto
 from typing import Final, NamedTuple, override
 
-from raftq.app.durable.code_changes.patch_answers import (
-    PatchAnswers,
-    has_call_of_task_function,
-    last_recorded_answer,
-)
+from raftq.app.durable.code_changes.patch_answers import PatchAnswers, last_recorded_answer
 from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -26,16 +23,25 @@ from raftq.app.errors import InvalidStep
 from raftq.app.tasks.patch_stages import PatchStage, PatchStages
 from raftq.client.arguments.error_messages import did_you_mean
 
-_NAME_OF_NO_STEP: Final = "\0"
+_NEVER_SKIPPABLE: Final = "\0"
+"""As a `skippable_at_step`, this never matches, because no step can have this name."""
 _NEXT_STAGE: Final = {PatchStage.ACTIVE: PatchStage.RETIRED, PatchStage.RETIRED: PatchStage.DROPPED}
 """Later code may omit a dropped patch, so that stage is never missing."""
+
+
+class _Branch(Enum):
+    """The side of an `if run.patched(…)` that the records show a task to be on."""
+
+    OLD = auto()
+    NEW = auto()
+    NOT_RECORDED = auto()
 
 
 class MissingCode(NamedTuple):
     """Why this worker's code cannot continue a task, and which code can."""
 
     needed_code_description: str
-    """The declaration that resumes the task."""
+    """What code must declare in `@app.durable` to continue the task."""
     reason: str
 
 
@@ -48,7 +54,7 @@ def _missing_new_branch(records: LoadedRecords, declared: PatchStages) -> Missin
     """Find a patch whose new branch the task has taken, and that this code does not declare."""
     for patch, recorded_stage in records.required_patches.items():
         if patch not in declared:
-            # Suggest the code that made the record, or its successor, which has the new branch too.
+            # Code at the recorded stage has the new branch, and so has code at the next stage.
             keywords = f"{recorded_stage.keyword} or {_NEXT_STAGE[recorded_stage].keyword}"
             return MissingCode(
                 f"patch {patch!r} in {keywords}",
@@ -75,44 +81,48 @@ def _has_calls_since_operator_override(records: LoadedRecords) -> bool:
 def _why_deleted_branch_is_needed(
     records: LoadedRecords, patch: str, stage: PatchStage
 ) -> str | None:
-    """Return why a task needs an old branch that code at this stage has deleted, or None."""
+    """Return why a task needs a patch's old branch although this code has deleted it, or None.
+
+    Args:
+        stage: How this code declares the patch.
+    """
     if stage is PatchStage.ACTIVE:
-        return None  # The code still has both branches.
-    if _known_answer(records, patch) is False:
+        return None  # This code still has both branches.
+    if _recorded_branch(records, patch) is _Branch.OLD:
         return f"the task has taken the old branch of {patch!r}"
-    if stage is PatchStage.DROPPED:
-        return None  # Dropping a patch declares that code without it has the new branch too.
-    if may_need_old_branch(records, patch):
+    # Code that lacks a retired patch may be from before the patch, and have run the old branch.
+    # Code that lacks a dropped patch is assumed to have run the new branch.
+    if stage is PatchStage.RETIRED and may_need_old_branch(records, patch):
         return f"code without the patch {patch!r} has run the task"
     return None
 
 
 def may_need_old_branch(records: LoadedRecords, patch: str) -> bool:
     """Return whether a task has taken the old branch of a patch, or may have taken it."""
-    took_new_branch = _known_answer(records, patch)
-    if took_new_branch is not None:
-        return not took_new_branch
-    # Code from before the patch never calls `run.patched`, so it runs the old branch unrecorded.
-    return _has_run_without_patch(records, patch)
+    branch = _recorded_branch(records, patch)
+    if branch is _Branch.NOT_RECORDED:
+        # Code from before the patch runs the old branch without recording a `run.patched` call.
+        return _was_run_by_code_without_patch(records, patch)
+    return branch is _Branch.OLD
 
 
-def _known_answer(records: LoadedRecords, patch: str) -> bool | None:
-    """Return whether a task is on a patch's new branch, or None if `run.patched` has no record."""
-    recorded = last_recorded_answer(records, patch)
-    if recorded is None:
-        return None
-    is_before_override = recorded.position < records.override_position
-    if is_before_override and _has_run_without_patch_since_override(records, patch):
-        return False  # An operator has moved the task to code that has only the old branch.
-    return recorded.took_new_branch
+def _recorded_branch(records: LoadedRecords, patch: str) -> _Branch:
+    """Return the branch of a patch that a task is on, according to its records."""
+    answer = last_recorded_answer(records, patch)
+    if answer is None:
+        return _Branch.NOT_RECORDED
+    is_answer_before_override = answer.position < records.override_position
+    if is_answer_before_override and _was_run_by_code_without_patch_since_override(records, patch):
+        return _Branch.OLD  # An operator has moved the task to code that has only the old branch.
+    return _Branch.NEW if answer.took_new_branch else _Branch.OLD
 
 
-def _has_run_without_patch(records: LoadedRecords, patch: str) -> bool:
+def _was_run_by_code_without_patch(records: LoadedRecords, patch: str) -> bool:
     """Return whether code that did not declare a patch has recorded a call of the task."""
     return bool(_records_of_code_without_patch(records, patch))
 
 
-def _has_run_without_patch_since_override(records: LoadedRecords, patch: str) -> bool:
+def _was_run_by_code_without_patch_since_override(records: LoadedRecords, patch: str) -> bool:
     """Return whether code without a patch has recorded a call after the last operator override."""
     return any(
         record.position > records.override_position
@@ -134,13 +144,13 @@ def _records_of_code_without_patch(records: LoadedRecords, patch: str) -> list[S
     ]
 
 
-def _has_only_new_branch(stage: PatchStage | None) -> bool:
-    """Return whether code at this stage has deleted a patch's `if`. None means undeclared."""
+def _is_retired_or_dropped(stage: PatchStage | None) -> bool:
+    """Return whether code has deleted a patch's `if`, and kept only the new branch."""
     return stage in (PatchStage.RETIRED, PatchStage.DROPPED)
 
 
-def _was_unknown_to_code_of(record: StepRecord, patch: str) -> bool:
-    """Return whether the code that made a record had neither declared a patch nor asked for it."""
+def _is_from_code_without_patch(record: StepRecord, patch: str) -> bool:
+    """Return whether a record's code neither declared a patch nor called `run.patched` for it."""
     return patch not in record.patch_answers and not record.declares_patch(patch)
 
 
@@ -164,34 +174,39 @@ class DeclaredPatches(PatchAnswers):
         super().__init__(attempt, calls, records, cursor, outbox)
         self._state: Final = state
         self.declared = dict(stages)
-        self._take_new_branches_without_asking()
+        self._preset_patches_known_to_be_true()
         self._require_marker_if_retired()
 
-    def _take_new_branches_without_asking(self) -> None:
-        """Answer True for the patches that do not depend on a call of `run.patched`."""
+    def _preset_patches_known_to_be_true(self) -> None:
+        """Store the answer True for each patch whose new branch is certain before the run begins.
+
+        Code that has retired or dropped a patch has only the new branch, and never calls
+        `run.patched` for it. So the patch's marker is also treated as replayed already.
+        """
         for patch, stage in self.declared.items():
-            if _has_only_new_branch(stage) or self._was_taken_without_asking(patch):
+            if _is_retired_or_dropped(stage) or self._took_new_branch_while_retired(patch):
                 self.answers[patch] = True
                 self._cursor.mark_patch_reached(patch)
 
-    def _was_taken_without_asking(self, patch: str) -> bool:
-        """Return whether the task is on a patch's new branch through code that had no `if` for it.
+    def _took_new_branch_while_retired(self, patch: str) -> bool:
+        """Return whether code that had retired or dropped a patch put the task on the new branch.
 
-        For example, code with `retired_patches=["tax"]` starts the task, and is rolled back to code
-        with `patches=["tax"]`. Even the records before that code's `if` have the answer True.
+        For example, code with `retired_patches=["tax"]` starts the task, and is then rolled back to
+        code with `patches=["tax"]`. The task must stay on the new branch.
         """
-        has_run_without_if = any(
-            _has_only_new_branch(record.declared_patches.get(patch))
+        was_retired_or_dropped = any(
+            _is_retired_or_dropped(record.declared_patches.get(patch))
             for record in self._records.call_records
         )
-        # The answer is False if an operator has since moved the task to code without the patch.
-        return has_run_without_if and _known_answer(self._records, patch) is True
+        # An operator override may have moved the task to the old branch since then.
+        return was_retired_or_dropped and _recorded_branch(self._records, patch) is _Branch.NEW
 
     def _require_marker_if_retired(self) -> None:
         """Let the next new operation record the marker of a retired patch, unless one exists.
 
-        Code that has retired a patch never calls `run.patched`, but the task still needs a marker,
-        which keeps code from before the patch from continuing it.
+        A marker is the record that the task is on a patch's new branch. It keeps code from before
+        the patch from continuing the task. `run.patched` usually adds the marker, but code that has
+        retired the patch no longer calls `run.patched`.
         """
         retired = [patch for patch, stage in self.declared.items() if stage is PatchStage.RETIRED]
         has_marker = any(patch in self._records.patch_markers for patch in retired)
@@ -208,65 +223,92 @@ class DeclaredPatches(PatchAnswers):
                 f"@app.durable(patches=[…]) and retry the task{did_you_mean(patch, self.declared)}"
             )
         if patch not in self.answers:
-            self.answers[patch] = self._enter_patch(patch)
+            self.answers[patch] = self._choose_branch(patch)
         return self.answers[patch]
 
-    def _enter_patch(self, patch: str) -> bool:
-        """Handle a run's first `run.patched` for a patch, and return True for the new branch."""
+    def _choose_branch(self, patch: str) -> bool:
+        """Handle a run's first `run.patched(patch)`, and return True for the new branch.
+
+        The task stays on the branch that an earlier run has taken. The first run that reaches the
+        `if` takes the new branch, and records that in a marker.
+        """
         self._cursor.mark_patch_reached(patch)
-        if (known_answer := _known_answer(self._records, patch)) is not None:
-            return known_answer
-        if _has_run_without_patch(self._records, patch):
-            if self._did_earlier_run_get_further():
-                return False  # Code from before the patch has passed this point, on the old branch.
-        else:
-            self._diverge_if_earlier_run_did_not_ask(patch)
+        recorded_branch = _recorded_branch(self._records, patch)
+        if recorded_branch is not _Branch.NOT_RECORDED:
+            return recorded_branch is _Branch.NEW
+        if self._has_code_from_before_patch_passed_here(patch):
+            return False  # That code had only the old branch.
+        if self._has_code_with_patch_passed_here(patch):
+            self._diverge_because_patched_call_is_new(patch)
         self._patches_awaiting_marker.append(patch)
         return True
 
-    def _diverge_if_earlier_run_did_not_ask(self, patch: str) -> None:
-        """Diverge if an earlier run declared a patch, but got past here without `run.patched`.
+    def _has_code_from_before_patch_passed_here(self, patch: str) -> bool:
+        """Return whether code without a patch has run the task, which has got past this point."""
+        return (
+            _was_run_by_code_without_patch(self._records, patch)
+            and self._did_earlier_run_get_further()
+        )
 
-        This is called for a patch that all earlier runs have declared, and that has no recorded
-        answer. So if one of them got further than this run, its code lacked the `if` at this point.
+    def _has_code_with_patch_passed_here(self, patch: str) -> bool:
+        """Return whether all earlier runs declared a patch, and one of them got past this point.
+
+        Subtasks overlap with the task's function, so their calls do not show which came first. Only
+        the calls that the function makes directly are compared.
         """
-        did_function_get_further = has_call_of_task_function(self._cursor.uncalled_required)
-        if did_function_get_further and self._attempt.is_in_task_function:
-            self._state.needed_code_description = (
-                f"code that declares patch {patch!r} without asking for it here"
-            )
-            self._state.raise_or_warn_divergence(
-                f"an earlier run declared {patch!r}, but did not ask at this point"
-            )
+        if _was_run_by_code_without_patch(self._records, patch):
+            return False
+        has_later_direct_call = any(
+            not record.note.is_from_subtask for record in self._cursor.uncalled_required
+        )
+        return has_later_direct_call and self._attempt.is_in_task_function
+
+    def _diverge_because_patched_call_is_new(self, patch: str) -> None:
+        """Report that this code calls `run.patched` at a point where an earlier run did not.
+
+        The earlier run declared the patch too, so the task can continue only on code like that
+        run's. The description of that code is stored, so that the task then waits for it.
+        """
+        self._state.needed_code_description = (
+            f"code that declares patch {patch!r} without asking for it here"
+        )
+        self._state.raise_or_warn_divergence(
+            f"an earlier run declared {patch!r}, but did not ask at this point"
+        )
 
     @override
-    def record_answers_with(self, operation: DurableOperation) -> None:
-        """Put the patches and their answers into an operation's note, and queue any new markers."""
-        # A replayed operation needs these too, because its cancellation can be a new record.
+    def add_answers_and_queue_markers(self, operation: DurableOperation) -> None:
+        """Put the declared patches and the results of `run.patched` into an operation's note.
+
+        Before a new operation, also queue the markers, which record the new branches just taken.
+        """
+        # Even a replayed operation needs the note, because its cancellation can be a new record.
         operation.note.patches = dict(self.answers) or None
         operation.note.declared_patches = self.declared
         if operation.is_new and not operation.is_nested:  # A replay may skip a nested operation.
-            # Workers of 0.3.0 ignore declarations. If a real step implied the marker, they could
-            # call that step and continue the task without the patch.
-            self._queue_markers_before(operation, skippable_at_step=_NAME_OF_NO_STEP)
+            # Workers of raftq 0.3.0 ignore `declared_patches`. Only a marker that they cannot skip
+            # stops them from continuing the task with code that lacks the patch.
+            self._queue_markers_before(operation, skippable_at_step=_NEVER_SKIPPABLE)
 
     @override
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
-        """Return whether a record was made during a rollback to code without one of the patches.
+        """Return whether a record may come from the old branch, while this run is on the new one.
 
-        For example, the task took the new branch of "tax" while that was still undeclared, so
-        nothing kept code without "tax" from continuing it. That code may have run the old branch.
+        For example, the task takes the new branch of "tax", and is then rolled back to code without
+        "tax". Any record of that code may come from the old branch.
         """
-        is_from_durable_task = record.note.version > 0  # Records of `@app.task` are not checked.
-        return is_from_durable_task and any(
-            _was_unknown_to_code_of(record, patch) for patch in self._patches_taken_before(record)
+        if not record.note.is_from_durable_task:
+            return False  # A replay does not check the records of an `@app.task`.
+        return any(
+            _is_from_code_without_patch(record, patch)
+            for patch in self._patches_taken_before(record)
         )
 
     def _patches_taken_before(self, record: StepRecord) -> list[str]:
-        """Return the patches that are True in this run, and whose markers precede a record."""
-        markers = self._records.patch_markers
+        """Return the patches whose new branch the task took before a record, and is still on."""
+        markers = self._records.patch_markers  # A marker records when `run.patched` returned True.
         return [
             patch
-            for patch, is_true in self.answers.items()
-            if is_true and patch in markers and markers[patch].position < record.position
+            for patch, is_on_new_branch in self.answers.items()
+            if is_on_new_branch and patch in markers and markers[patch].position < record.position
         ]

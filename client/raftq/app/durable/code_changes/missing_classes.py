@@ -54,32 +54,32 @@ class MissingClasses:
         self._outbox: Final = outbox
         self._recorder: Final = recorder
 
-    def remember_unimported_class_if_at_fault(self, error: BaseException | None) -> None:
-        """Remember an unimported exception class to wait for, if the task may die for lack of it.
+    def find_unimported_class_to_wait_for(self, error: BaseException | None) -> str | None:
+        """Return the name of an exception class for lack of which the task may be about to die.
 
-        A step raised `billing.Declined`, and this worker has not imported `billing`, so the replay
-        raised a stand-in with the same bases. That usually suffices, but `except Declined` misses
-        the stand-in if this code imports the class from another module.
+        For example, a step raised `billing.Declined`, and this worker's code has moved that class
+        to `payments`. `billing` is not imported, so the replay raises a substitute class, which
+        `except payments.Declined` does not catch. Another worker may still have `billing.Declined`.
 
         Args:
             error: What the task's function has raised, if anything.
         """
-        if self._state.missing_class_name:
-            return  # The replay has already found a class to wait for.
-        if self._can_waiting_help() and self._would_end_strict_task(error):
-            step_errors = [failure.error for failure in self._failures.received]
-            self._state.missing_class_name = next(_unimported_class_names(step_errors), "")
+        has_replayed_all_records = not self._cursor.uncalled_required
+        if has_replayed_all_records:
+            return None  # No substitute class has led the replay down another path.
+        if self._outbox.has_unrecorded_steps:
+            return None  # Waiting replays the task many times, and each would repeat those steps.
+        if not self._would_die_of_divergence_or_error(error):
+            return None
+        step_errors = [failure.error for failure in self._failures.received]
+        return next(_unimported_class_names(step_errors), None)
 
-    def _can_waiting_help(self) -> bool:
-        """Return whether it is useful and safe to replay the task until a worker has a class."""
-        has_required_calls_left = bool(self._cursor.uncalled_required)
-        if not has_required_calls_left:
-            return False  # The replay was complete, so no missing class has misled it.
-        # Each of those replays would repeat the effect of a step that has started without a record.
-        return not self._outbox.has_unrecorded_steps
+    def _would_die_of_divergence_or_error(self, error: BaseException | None) -> bool:
+        """Return whether an `@app.durable` has diverged, or raised an error that is not retried.
 
-    def _would_end_strict_task(self, error: BaseException | None) -> bool:
-        """Return whether an `@app.durable` would be dead after this run, instead of retried."""
+        Args:
+            error: What the task's function has raised, if anything.
+        """
         state = self._state
         has_fatal_divergence = state.fatal_error is not None and state.divergence is not None
         if has_fatal_divergence:
@@ -90,14 +90,17 @@ class MissingClasses:
         return verdict.decide(error, step_failures, self._contexts, is_strict=True).ends_task
 
     @property
-    def is_continuing_earlier_wait(self) -> bool:
-        """Whether this run lacks a class, and an earlier run has already begun to wait for one."""
+    def is_already_waiting_for_class(self) -> bool:
+        """Whether this run lacks an exception class, as did the run that suspended the task."""
         return self._earlier_wait_start() is not None
 
     def _earlier_wait_start(self) -> datetime | None:
-        """Return when an earlier run began the wait for a class, or None if no wait continues."""
+        """Return since when the task has been waiting for a worker with an exception class.
+
+        The result is None if the task was not waiting, or if this run has ended the wait.
+        """
         if not self._state.missing_class_name:
-            return None
+            return None  # This worker has all the classes.
         if self._recorder.has_new_steps:
             return None  # The task has made progress, which ends any earlier wait.
         # The run that began the wait has put the time into the divergence message that it stored.
@@ -107,9 +110,9 @@ class MissingClasses:
     def suspend_if_class_is_missing(self) -> None:
         """If this run lacks an exception class, suspend the task so that any worker tries again.
 
-        Once the task has waited for too long, this does nothing, and the run's failure stands.
+        Once the task has waited for too long, this does nothing, and the run fails as usual.
         """
-        if not self._state.missing_class_name or self._state.stop is not None:
+        if not self._state.missing_class_name:
             return
         now = time.time()
         earlier_wait_start = self._earlier_wait_start()
@@ -131,7 +134,10 @@ class MissingClasses:
         )
 
     def _next_delay_ms(self, waited_seconds: float) -> int:
-        """Return the delay before the next replay. The last one ends just after the time limit."""
+        """Return the delay before the next replay of a task that waits for an exception class.
+
+        The wait has a time limit, so the last delay is shortened to end 1 ms after that limit.
+        """
         usual_delay_ms = retry_delay_ms(int(1_000 * waited_seconds))
         seconds_left = self._attempt.class_wait_seconds_max - waited_seconds
         # `min` comes before `int`, because the limit is infinite in a deployment check.
@@ -152,7 +158,7 @@ def _unimported_class_names(errors: Iterable[BaseException]) -> Iterator[str]:
     """Yield the class names of replayed exceptions and causes whose modules are not imported."""
     for error in _with_members_and_causes(errors):
         error_class = type(error)
-        # A `StandIn` replaces a recorded class, and has its name and its module.
+        # If a recorded class is missing, a replay raises a `StandIn` with its name and module.
         if issubclass(error_class, StandIn) and error_class.__module__ not in sys.modules:
             yield f"{error_class.__module__}.{error_class.__qualname__}"
 

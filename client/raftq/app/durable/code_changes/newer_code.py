@@ -8,7 +8,11 @@ import random
 import time
 from typing import Final
 
-from raftq.app.durable.code_changes.patches import NEXT_TRIAL, Patches, binding_answers
+from raftq.app.durable.code_changes.patches import (
+    NEXT_TRIAL,
+    Patches,
+    answers_except_dropped_patches,
+)
 from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records import notes
@@ -31,11 +35,15 @@ _DELAY_MS_MAX: Final = 60_000
 _NAME_CHARACTERS_MAX: Final = 128
 _NEWER_ADVICE: Final = "start a worker that has this code; `raftq task why` shows the alternatives"
 _random: Final = random.SystemRandom()
-"""Tasks may seed the global generator."""
+"""This is not the global generator, because tasks may seed that."""
 
 
 def retry_delay_ms(waited_ms: int) -> int:
-    """Return a random delay that is short in a rolling deployment, and grows after a rollback."""
+    """Return a random delay before the next replay of a task that is waiting for other code.
+
+    The delay grows with the time already waited: a rolling deployment supplies the code within
+    moments, but after a rollback the code stays missing.
+    """
     longest_ms = min(max(waited_ms // 5, _DELAY_MS_MIN), _DELAY_MS_MAX)
     return _random.randint(longest_ms // 2, longest_ms)
 
@@ -70,9 +78,9 @@ class NewerCode:
         self._recorder: Final = recorder
 
     def stop_if_replay_failed(self, error: BaseException | None) -> None:
-        """If the replay has failed, stop the run so that other code or another branch can try.
+        """If the replay has failed, suspend the task for newer code, or try another branch.
 
-        If neither can help, the run is not stopped, and its failure stands.
+        If neither can help, the run is not stopped, and fails as usual.
 
         Args:
             error: What the task's function has raised, if anything.
@@ -81,9 +89,10 @@ class NewerCode:
         if cause is None or not self._has_failed_in_replay(cause):
             return
         if needed_code := self._state.needed_code_description or self._describe_needed_code():
-            self._requeue_for_trial_or_suspend(needed_code, cause)
+            self._try_other_branch_or_suspend(needed_code, cause)
         else:
-            self._requeue_for_trial_if_any()  # No code is missing, but a guess may have been wrong.
+            # No code is missing, but `run.patched` may have chosen the wrong branch.
+            self._requeue_if_other_branch_is_untried()
 
     def _has_failed_in_replay(self, error: BaseException) -> bool:
         """Return whether the run failed while it replayed records, and not in a new operation."""
@@ -92,7 +101,7 @@ class NewerCode:
         if has_diverged or has_required_calls_left:
             return True
         if self._calls.has_begun_new_operation:
-            return False  # It has got past the records.
+            return False  # The run had replayed all records before it failed.
         return self._has_failed_to_decode_record(error)
 
     def _has_failed_to_decode_record(self, error: BaseException) -> bool:
@@ -118,65 +127,84 @@ class NewerCode:
         return None
 
     def _describe_newest_missing_patch(self) -> str | None:
-        """Describe the newest patch that an earlier run has answered, and that this run has not."""
-        newest_records_first = reversed(self._records.call_records)
-        for record in filter(self._should_know_patches_of, newest_records_first):
-            for patch, took_new_branch in reversed(binding_answers(record).items()):
-                if patch not in self._patches.answers:
-                    return self._describe_branch(patch, is_new_branch=took_new_branch)
+        """Describe the newest patch for which only an earlier run has called `run.patched`."""
+        for record in reversed(self._records.call_records):
+            if self._did_task_raise_before_reaching(record):
+                continue  # This code may call `run.patched` after the line that raised.
+            is_from_older_code = not self._records.must_match(record.stored)
+            if is_from_older_code:
+                continue  # This code need not have the patches of older code.
+            if description := self._describe_missing_patch_of(record):
+                return description
         return None
 
-    def _should_know_patches_of(self, record: StepRecord) -> bool:
-        """Return whether this run should have asked for the patches that a record lists."""
-        has_ended_by_own_error = self._state.fatal_error is None
-        if has_ended_by_own_error and not self._has_reached(record):
-            return False  # The code may have those `run.patched` calls after the line that raised.
-        return self._records.must_match(record.stored)  # Older code may have had other patches.
-
-    def _has_reached(self, record: StepRecord) -> bool:
-        """Return whether this run has repeated a record's call, or had to repeat it next."""
+    def _did_task_raise_before_reaching(self, record: StepRecord) -> bool:
+        """Return whether a failed replay ended with the task's own exception before a record."""
+        has_raftq_ended_run = self._state.fatal_error is not None
+        if has_raftq_ended_run or record.is_called:
+            return False
+        # The next required record counts as reached: the run has repeated every call before it.
         next_required_record = next(iter(self._cursor.uncalled_required), None)
-        return record.is_called or record is next_required_record
+        return record is not next_required_record
 
-    def _describe_branch(self, patch: str, *, is_new_branch: bool) -> str:
-        """Describe, for operators, the code that has a branch which this run has not taken."""
-        if not is_new_branch:
-            return f"the old branch of patch {patch!r}"
-        if patch in self._patches.declared:  # This code declares it, but has not asked for it.
+    def _describe_missing_patch_of(self, record: StepRecord) -> str | None:
+        """Describe a record's last patch for which this run has not called `run.patched`."""
+        for patch, took_new_branch in reversed(answers_except_dropped_patches(record).items()):
+            if patch not in self._patches.answers:
+                if took_new_branch:
+                    return self._describe_code_with_new_branch(patch)
+                return f"the old branch of patch {patch!r}"
+        return None
+
+    def _describe_code_with_new_branch(self, patch: str) -> str:
+        """Describe, for operators, the code that can continue a task on a patch's new branch."""
+        if patch in self._patches.declared:
+            # This code has the patch, but has not reached its `if run.patched(…)`. The task needs
+            # code that does, or code that has retired the patch and so has no `if`.
             return f"patch {patch!r} in retired_patches, or code that reaches its `if`"
         return f"patch {patch!r}"
 
     # ------------------------------------------------------------ stopping the run
 
-    def _requeue_for_trial_if_any(self) -> bool:
-        """Requeue the task to try other results of `run.patched`, and return whether it did.
+    def _requeue_if_other_branch_is_untried(self) -> bool:
+        """After a failed replay, requeue the task for a trial, and return whether it was requeued.
 
-        Only a fatal error, such as a divergence, begins the trials, but any failure continues them.
+        A trial is a replay with other results of `run.patched`. Only a fatal error, such as a
+        divergence, leads to the first trial, but any failure of a trial leads to the next one.
         """
         if self._state.fatal_error is None and not self._patches.is_in_trial:
             return False
-        if not self._patches.start_next_trial_if_any():
+        has_stored_next_trial = self._patches.start_next_trial_if_any()
+        if not has_stored_next_trial:
             return False
         self._state.divergence = None  # Do not report to operators what the trial may resolve.
         self._state.stop_unless_stopped(NEXT_TRIAL)
         return True
 
-    def _requeue_for_trial_or_suspend(self, needed_code: str, cause: BaseException) -> None:
-        """Suspend the task for newer code, unless other results of `run.patched` may avoid that."""
-        self._state.divergence = self._temporary_divergence(cause)
-        # That text counts as unsent, unless an earlier run has failed alike and stored the same.
-        is_repeated_failure = not self._recorder.has_unsent_records
-        if is_repeated_failure:
-            self._suspend_for(needed_code)  # That run has ended the trials, and logged the warning.
+    def _try_other_branch_or_suspend(self, needed_code: str, cause: BaseException) -> None:
+        """Handle a replay that has failed because this worker seems to lack `needed_code`.
+
+        The task is first requeued to try other results of `run.patched`. When none are left, it is
+        suspended until a worker has that code, and a warning is logged once.
+        """
+        self._state.divergence = self._divergence_message_while_waiting(cause)
+        if self._has_earlier_run_stored_same_divergence():
+            # The earlier run has already tried the other results, and logged the warning.
+            self._suspend_for(needed_code)
             return
-        is_requeued = self._requeue_for_trial_if_any()
+        is_requeued = self._requeue_if_other_branch_is_untried()
         if not is_requeued:
             self._suspend_for(needed_code)
             self._warn_code_is_needed(needed_code, cause)
 
-    def _temporary_divergence(self, cause: BaseException) -> str:
-        """Return the text that shows operators why the replay failed, until a replay succeeds."""
-        # The text is stored unencrypted, so it omits the error's message.
+    def _has_earlier_run_stored_same_divergence(self) -> bool:
+        """Return whether the cluster already has this run's divergence message and records."""
+        # `has_unsent_records` is also True if `state.divergence` differs from the stored one.
+        return not self._recorder.has_unsent_records
+
+    def _divergence_message_while_waiting(self, cause: BaseException) -> str:
+        """Return the message that shows operators why the task is waiting for other code."""
+        # The message is stored unencrypted, so it has only the class of `cause`, and not its text.
         reason = self._state.divergence or f"the replay raised {type(cause).__qualname__}"
         return shortened(TEMPORARY_DIVERGENCE_PREFIX + reason)
 

@@ -1,7 +1,6 @@
 """What the rules for declared and for undeclared patches have in common."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from raftq.app.durable.recording.outbox import RecordOutbox
@@ -34,14 +33,6 @@ def last_recorded_answer(records: LoadedRecords, patch: str) -> RecordedAnswer |
     return RecordedAnswer(took_new_branch=True, position=record.position)
 
 
-def has_call_of_task_function(records: Iterable[StepRecord]) -> bool:
-    """Return whether the task's function itself, and not a subtask, made one of the records.
-
-    Only such a record shows how far the function has got, because subtasks overlap with it.
-    """
-    return any(not record.note.is_from_subtask for record in records)
-
-
 class PatchAnswers(ABC):
     """Chooses the answers of `run.patched` in one run: True for new code, False for old."""
 
@@ -59,13 +50,13 @@ class PatchAnswers(ABC):
         self._cursor: Final = cursor
         self._outbox: Final = outbox
         self._patches_awaiting_marker: Final[list[str]] = []
-        """The patches that became True, and whose markers the next new operation must record."""
+        """The patches whose new branch this run has taken, and whose markers are not queued yet."""
         self.answers: Final[dict[str, bool]] = {}
         """What `run.patched` has returned in this run, by the name of the patch."""
         self.declared: dict[str, PatchStage] = {}
         """The patches that this code declares."""
         self.undecidable_patch_name = ""
-        """A patch of which older code without it may have taken either branch, or ""."""
+        """A patch for which no replay can find out which branch older code has taken, or ""."""
 
     def _did_earlier_run_get_further(self) -> bool:
         """Return whether an earlier run got past the point that the task's code has reached."""
@@ -74,10 +65,15 @@ class PatchAnswers(ABC):
         )
 
     def _queue_markers_before(self, operation: DurableOperation, *, skippable_at_step: str) -> None:
-        """Queue a marker for each patch that has become True, to be sent before a new operation.
+        """Queue a marker for each patch whose new branch this run has just taken.
+
+        A marker is the record that `run.patched` has returned True. A replay must repeat that
+        `run.patched` call, so code without the patch diverges instead of running the old branch.
 
         Args:
-            skippable_at_step: A replay that calls this step may omit the `run.patched` call.
+            operation: The new operation before which the markers are sent.
+            skippable_at_step: The name of a step. A replay that calls this step does not diverge
+                for lack of the `run.patched` call, so later code can delete the `if`.
         """
         while self._patches_awaiting_marker:
             marker_name = PATCH_PREFIX + self._patches_awaiting_marker.pop(0)
@@ -89,8 +85,8 @@ class PatchAnswers(ABC):
 
     @abstractmethod
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
-        """Return whether code without a patch may have made a record on the other branch."""
+        """Return whether a record may come from another branch, although no answer shows that."""
 
     @abstractmethod
-    def record_answers_with(self, operation: DurableOperation) -> None:
+    def add_answers_and_queue_markers(self, operation: DurableOperation) -> None:
         """Put the results of `run.patched` into an operation's note, and queue any new markers."""

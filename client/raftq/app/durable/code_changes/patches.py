@@ -25,7 +25,7 @@ NEXT_TRIAL: Final = Stop("the task is replayed with the other branch of a patch"
 
 
 class Patches:
-    """The patches of one run. A task declares all of them or none, and each case has its rules."""
+    """Implements `run.patched` for one run, with a strategy for declared or undeclared patches."""
 
     def __init__(
         self,
@@ -45,14 +45,14 @@ class Patches:
         self.reset()
 
     def reset(self) -> None:
-        """Start without any answers, by the rules for a task that declares no patches."""
-        self._rules: PatchAnswers = UndeclaredPatches(
+        """Discard all results of `run.patched`, and treat the task as declaring no patches."""
+        self._strategy: PatchAnswers = UndeclaredPatches(
             self._attempt, self._calls, self._records, self._cursor, self._outbox
         )
 
     def use_declared_patches(self, stages: PatchStages) -> None:
-        """Start again, by the rules for a task that declares its patches in `@app.durable`."""
-        self._rules = DeclaredPatches(
+        """Switch to the strategy for a task that lists its patches in `@app.durable`."""
+        self._strategy = DeclaredPatches(
             self._attempt,
             self._calls,
             self._records,
@@ -65,23 +65,23 @@ class Patches:
     @property
     def answers(self) -> dict[str, bool]:
         """What `run.patched` has returned in this run, by the name of the patch."""
-        return self._rules.answers
+        return self._strategy.answers
 
     @property
     def declared(self) -> dict[str, PatchStage]:
         """The patches that this code declares."""
-        return self._rules.declared
+        return self._strategy.declared
 
     @property
     def undecidable_patch_name(self) -> str:
-        """A patch of which older code without it may have taken either branch, or ""."""
-        return self._rules.undecidable_patch_name
+        """A patch for which no replay can find out which branch older code has taken, or ""."""
+        return self._strategy.undecidable_patch_name
 
     def answer(self, name: str) -> bool:
         """Return the result of `run.patched(name)`: True for the new code, False for the old."""
         self._state.raise_if_ending()
         self._raise_if_call_is_invalid(name)
-        return self._rules.answer(name)
+        return self._strategy.answer(name)
 
     def _raise_if_call_is_invalid(self, name: str) -> None:
         """Reject `run.patched` with an invalid name, in an `@app.task`, or inside a step."""
@@ -100,59 +100,63 @@ class Patches:
 
     def store_answers_with(self, operation: DurableOperation) -> None:
         """Put the results of `run.patched` into an operation's note, and queue any new markers."""
-        self._rules.record_answers_with(operation)
+        self._strategy.add_answers_and_queue_markers(operation)
 
     def is_from_other_code(self, record: StepRecord) -> bool:
         """Return whether a record that the replay must repeat may come from different code.
 
-        That is a higher `version=`, or the other side of an `if run.patched(…)`.
+        That is so in three cases: the record has a higher `version=`, its stored results of
+        `run.patched` differ from this run's, or it may come from the other side of an
+        `if run.patched(…)` without showing that.
         """
         return record.is_required and (
             record.note.version > self._attempt.version
-            or self._has_other_answers(record)
-            or self._rules.may_be_from_other_branch(record)
+            or self._has_conflicting_stored_answer(record)
+            or self._strategy.may_be_from_other_branch(record)
         )
 
-    def _has_other_answers(self, record: StepRecord) -> bool:
-        """Return whether a record has a result of `run.patched` that this run does not share.
+    def _has_conflicting_stored_answer(self, record: StepRecord) -> bool:
+        """Return whether a record stores a result of `run.patched` that this run does not share.
 
-        This run may have got the opposite result, or may not have asked for that patch.
+        This run has either received the opposite result, or not called `run.patched` for the patch.
         """
-        return any(
-            self.answers.get(patch) != answer for patch, answer in binding_answers(record).items()
-        )
+        stored_answers = answers_except_dropped_patches(record)
+        return any(self.answers.get(patch) != answer for patch, answer in stored_answers.items())
 
     # ------------------------------------------------------------ trials of undeclared patches
 
     @property
     def should_try_other_branch(self) -> bool:
-        """Whether a guessed branch has skipped unfinished steps, which the other branch may call.
+        """Whether `run.patched` seems to have chosen the wrong branch of an undeclared patch.
 
-        Only the branches of undeclared patches are guessed.
+        The sign is that this run has skipped the steps that an earlier run left unfinished.
         """
-        rules = self._rules
-        return isinstance(rules, UndeclaredPatches) and rules.should_try_other_branch
+        strategy = self._strategy
+        return isinstance(strategy, UndeclaredPatches) and strategy.should_try_other_branch
 
     @property
     def is_in_trial(self) -> bool:
-        """Whether an earlier replay has failed, and has chosen answers for this run to try."""
-        rules = self._rules
-        return isinstance(rules, UndeclaredPatches) and rules.is_in_trial
+        """Whether this run tries the results of `run.patched` that a failed replay has stored."""
+        strategy = self._strategy
+        return isinstance(strategy, UndeclaredPatches) and strategy.is_in_trial
 
     def start_next_trial_if_any(self) -> bool:
-        """Store other results of `run.patched` for the next replay, and return whether it did."""
-        if not isinstance(self._rules, UndeclaredPatches):
-            return False  # The answers of declared patches are known, and not guessed.
-        lacks_declared_patch = bool(self._state.needed_code_description)
-        if lacks_declared_patch:
-            return False  # The task needs other code, whatever this code answers.
-        return self._rules.advance_trials()
+        """After a failed replay, store other results of `run.patched` for the next replay to try.
+
+        Returns:
+            Whether any were stored. If so, the task must be requeued for that replay.
+        """
+        if not isinstance(self._strategy, UndeclaredPatches):
+            return False  # The records show which branch of a declared patch the task has taken.
+        if self._state.needed_code_description:
+            return False  # The task is known to need other code, so no branch of this code helps.
+        return self._strategy.store_next_trial_after_failed_replay()
 
 
-def binding_answers(record: StepRecord) -> dict[str, bool]:
-    """Return the results of `run.patched` in a record that the code of a replay must share.
+def answers_except_dropped_patches(record: StepRecord) -> dict[str, bool]:
+    """Return a record's results of `run.patched`, without the patches in `dropped_patches`.
 
-    That omits the patches that were in `dropped_patches`, which later code may delete entirely.
+    Later code may delete a dropped patch entirely, so a replay need not share its result.
     """
     return {
         patch: answer

@@ -3,16 +3,15 @@
 Code that lacks a patch is either older than it, or so new that the `if` has been deleted. If such
 code may have passed the patch, its answer is a *guess*, because only a replay of that code's
 records shows which branch it has taken. If the replay diverges, the task is requeued for a *trial*
-with some guesses inverted, until one combination reproduces the records. If none does, a last trial
+with some guesses flipped, until one combination reproduces the records. If none does, a last trial
 uses the original guesses again. That replay decides, because each may run on other code.
 """
 
-from typing import Final, override
+from typing import Final, NamedTuple, Self, override
 
 from raftq.app.durable.code_changes.patch_answers import (
     PatchAnswers,
     RecordedAnswer,
-    has_call_of_task_function,
     last_recorded_answer,
 )
 from raftq.app.durable.recording.outbox import RecordOutbox
@@ -28,16 +27,36 @@ from raftq.app.errors import InvalidStep
 from raftq.app.tasks.patch_stages import NOTE_BYTES_MAX
 from raftq.protocol.steps import PATCH_PREFIX, FailedStep
 
-_INVERTED_GUESSES_MAX: Final = 6
-"""Trials invert only this many of the latest guesses, which bounds the number of replays."""
+_FLIPPED_GUESSES_MAX: Final = 6
+"""Trials flip only this many of the latest guesses, which bounds the number of replays."""
+_TRIAL_RECORD_NAME: Final = PATCH_PREFIX
+"""No marker has this name, because a marker adds the name of its patch."""
 _TRIAL_TEXT: Final = "the records did not match one branch of a patch, so the other was replayed"
+
+
+class _Trial(NamedTuple):
+    """The results of `run.patched` that a failed replay has stored for the next replay to try."""
+
+    flipped_answers: dict[str, bool] | None
+    """By patch, the answers that replace the original guesses. None means no trial."""
+    last_outcome_position: int
+    """How far the task had got. The trial is obsolete once the task has a later outcome."""
+
+    @classmethod
+    def from_note(cls, note: Note) -> Self:
+        """Read a trial from the note that `to_note` has made."""
+        return cls(flipped_answers=note.patches, last_outcome_position=note.called_after_position)
+
+    def to_note(self) -> Note:
+        """Return the stored form. `Note` has no fields for a trial, so two others are reused."""
+        return Note(patches=self.flipped_answers, called_after_position=self.last_outcome_position)
 
 
 class UndeclaredPatches(PatchAnswers):
     """Answers `run.patched` from the records, and tries other answers if the replay diverges.
 
-    A *trial* is a replay with some answers inverted. Only *guesses* are inverted: the answers of
-    patches that code without them may have passed, on a branch that no record states.
+    If the records do not show which branch the task has taken, the answer is a *guess*. A *trial*
+    is a replay in which some guesses are *flipped* to the opposite answer.
     """
 
     def __init__(
@@ -52,28 +71,26 @@ class UndeclaredPatches(PatchAnswers):
         self._guessed_patches: Final[list[str]] = []
         """The patches whose answers this run has guessed, in order."""
         self._unfinished_steps_per_guess: Final[list[list[StepRecord]]] = []
-        """For each guess without a recorded answer, the unfinished steps that lay ahead of it. The
-        right branch calls one of them."""
+        """For each guess, steps that an earlier run left unfinished. The right branch calls one."""
         self._last_outcome_position: Final = max(
             [record.position for record in records.outcomes], default=0
         )
-        trial_answers = self._stored_trial_answers()
-        self.is_in_trial: Final = trial_answers is not None
-        """Whether an earlier replay has failed, and has chosen answers for this run to try."""
-        self._inverted_answers: Final = trial_answers or {}
-        """By patch, the answers that replace the guesses in this run."""
-        self._is_last_trial: Final = self.is_in_trial and not self._inverted_answers
-        """Whether all inversions have failed, so that this run uses the original guesses again."""
+        flipped_answers = self._stored_flipped_answers()
+        self.is_in_trial: Final = flipped_answers is not None
+        """Whether this run tries the results of `run.patched` that a failed replay has stored."""
+        self._flipped_answers: Final = flipped_answers or {}
+        """By patch, the answers that this run uses instead of the original guesses."""
+        self._is_last_trial: Final = self.is_in_trial and not self._flipped_answers
+        """Whether all other answers have failed, so that this run uses the original guesses."""
 
-    def _stored_trial_answers(self) -> dict[str, bool] | None:
-        """Return the answers that a failed replay has stored for this run to try, if any."""
+    def _stored_flipped_answers(self) -> dict[str, bool] | None:
+        """Return the results of `run.patched` that a failed replay has stored for this run."""
         record = self._records.patch_trial
         if record is None:
             return None
-        last_outcome_position_when_stored = record.note.called_after_position
-        if last_outcome_position_when_stored != self._last_outcome_position:
-            return None  # The task has made progress since, so those trials have finished.
-        return record.note.patches
+        trial = _Trial.from_note(record.note)
+        has_task_made_progress_since = trial.last_outcome_position != self._last_outcome_position
+        return None if has_task_made_progress_since else trial.flipped_answers
 
     # ------------------------------------------------------------ answering
 
@@ -83,7 +100,7 @@ class UndeclaredPatches(PatchAnswers):
         patch = self._attempt.secrets.text(patch)  # The name is stored, so mask any secrets in it.
         if patch not in self.answers:
             self._raise_if_note_has_no_space_for(patch)
-            self.answers[patch] = self._enter_patch(patch)
+            self.answers[patch] = self._choose_branch(patch)
         return self.answers[patch]
 
     def _raise_if_note_has_no_space_for(self, patch: str) -> None:
@@ -94,77 +111,110 @@ class UndeclaredPatches(PatchAnswers):
                 "old patches, and use one name for all iterations of a loop"
             )
 
-    def _enter_patch(self, patch: str) -> bool:
-        """Handle a run's first `run.patched` for a patch, and return True for the new branch."""
+    def _choose_branch(self, patch: str) -> bool:
+        """Handle a run's first `run.patched(patch)`, and return True for the new branch."""
         recorded = last_recorded_answer(self._records, patch)
         self._cursor.mark_patch_reached(patch)
-        if recorded is not None and self._has_operator_overridden(recorded):
-            return False  # The task has moved to older code, which has only the old branch.
-        self._remember_if_branch_is_in_doubt(patch, recorded)
         if recorded is None:
-            answer = self._take_new_branch_unless_passed(patch)
-        else:
-            answer = recorded.took_new_branch
-        if patch in self._guessed_patches:  # A trial may replace a guess with its opposite.
-            return self._inverted_answers.get(patch, answer)
-        return answer
+            return self._choose_branch_without_recorded_answer(patch)
+        return self._choose_branch_from_recorded_answer(patch, recorded)
 
-    def _has_operator_overridden(self, answer: RecordedAnswer) -> bool:
-        """Return whether an operator let older code continue after an answer, and that code did."""
-        override_position = self._records.override_position
-        is_override_after_answer = override_position > answer.position
-        has_outcome_after_override = self._last_outcome_position > override_position
-        return is_override_after_answer and has_outcome_after_override
+    def _choose_branch_without_recorded_answer(self, patch: str) -> bool:
+        """Return the result of a `run.patched(patch)` call that no earlier run has recorded.
 
-    def _take_new_branch_unless_passed(self, patch: str) -> bool:
-        """Choose the branch of a patch without a recorded answer, and return True for the new."""
+        If an earlier run got past this point, its code lacked the `if`, and probably had only the
+        old branch. Otherwise, the task takes the new branch, and records that in a marker.
+        """
+        if self._must_guess_branch(last_answer_position=0):
+            if unfinished_steps := self._cursor.unfinished_steps_ahead():
+                # The guess is wrong if its branch calls none of these steps again.
+                self._unfinished_steps_per_guess.append(unfinished_steps)
+            return self._guess_branch(patch, likely_answer=False)
         if self._did_earlier_run_get_further():
-            return False  # That run has passed this point without the patch.
+            return False
         self._patches_awaiting_marker.append(patch)
         return True
 
-    def _remember_if_branch_is_in_doubt(self, patch: str, recorded: RecordedAnswer | None) -> None:
-        """Remember a patch if code without its `if` may have passed it, on an unknown branch."""
-        older_code_records = self._cursor.older_code_records_ahead()
-        if not older_code_records:
-            self._remember_if_guessed(patch, recorded)
-        elif recorded is not None and _did_older_code_take_over(recorded, older_code_records):
-            # A trial cannot find the branch. A replay does not check the records of older code, so
-            # the wrong answer would run its steps instead of diverging.
-            self.undecidable_patch_name = patch
+    def _choose_branch_from_recorded_answer(self, patch: str, recorded: RecordedAnswer) -> bool:
+        """Return the result of a `run.patched(patch)` call that an earlier run has recorded.
 
-    def _remember_if_guessed(self, patch: str, recorded: RecordedAnswer | None) -> None:
-        """Let trials invert a patch's answer if a record that is still to be replayed lacks it.
-
-        Code that calls `run.patched` stores the answer in every later record. A later record
-        without it may come from code before the patch, or from code that has deleted the `if`.
+        That is the recorded result, unless code without the patch has continued the task since.
         """
-        last_answer_position = 0 if recorded is None else recorded.position
-        unfinished_steps = self._cursor.unfinished_steps_ahead()
-        records_to_replay = (*self._cursor.uncalled_required, *unfinished_steps)
-        if any(record.position > last_answer_position for record in records_to_replay):
-            self._guessed_patches.append(patch)
-            if recorded is None and unfinished_steps:
-                # No answer shows the branch, but the right one calls one of these steps again.
-                self._unfinished_steps_per_guess.append(unfinished_steps)
+        if self._has_operator_moved_task_after(recorded.position):
+            return False  # The task has moved to older code, which has only the old branch.
+        if self._must_guess_branch(last_answer_position=recorded.position):
+            return self._guess_branch(patch, likely_answer=recorded.took_new_branch)
+        if recorded.took_new_branch and self._has_older_code_continued_after(recorded.position):
+            # The older code may have run either branch, and no replay can find out which, because
+            # its records are not checked. So this run diverges if it later inserts a step.
+            self.undecidable_patch_name = patch
+        return recorded.took_new_branch
+
+    def _has_operator_moved_task_after(self, position: int) -> bool:
+        """Return whether an operator override follows a position, and older code has used it."""
+        override_position = self._records.override_position
+        is_override_after_position = override_position > position
+        has_outcome_after_override = self._last_outcome_position > override_position
+        return is_override_after_position and has_outcome_after_override
+
+    def _has_older_code_continued_after(self, position: int) -> bool:
+        """Return whether older code has made a call after a position that is yet to be replayed.
+
+        The calls of subtasks do not count. Subtasks overlap with the task's function, so their
+        records do not show how far the function has got.
+        """
+        return any(
+            record.position > position and not record.note.is_from_subtask
+            for record in self._cursor.older_code_records_ahead()
+        )
+
+    def _must_guess_branch(self, *, last_answer_position: int) -> bool:
+        """Return whether only a replay can show which branch of a patch the task has taken.
+
+        Code that calls `run.patched` stores the answer in every later record. A record after the
+        last answer therefore comes from code without the `if`. That code is either from before the
+        patch and has the old branch, or has deleted the `if` and has the new branch.
+
+        Args:
+            last_answer_position: The position of the last record with the patch's answer, or 0.
+        """
+        if self._cursor.older_code_records_ahead():
+            return False  # A replay does not check those records, so a wrong guess goes unnoticed.
+        records_to_replay = (
+            *self._cursor.uncalled_required,
+            *self._cursor.unfinished_steps_ahead(),
+        )
+        return any(record.position > last_answer_position for record in records_to_replay)
+
+    def _guess_branch(self, patch: str, *, likely_answer: bool) -> bool:
+        """Remember that the result of `run.patched(patch)` is only a guess, and return the guess.
+
+        The guess is `likely_answer`, unless a failed replay has stored the opposite for this run.
+        """
+        self._guessed_patches.append(patch)
+        return self._flipped_answers.get(patch, likely_answer)
 
     @override
-    def record_answers_with(self, operation: DurableOperation) -> None:
-        """Put the results of `run.patched` into a new operation's note, and queue new markers."""
+    def add_answers_and_queue_markers(self, operation: DurableOperation) -> None:
+        """Put the results of `run.patched` into a new operation's note.
+
+        Also queue the markers, which record the new branches that this run has just taken.
+        """
         if not self.answers:
             return  # The task has not called `run.patched`.
         if operation.is_new and not operation.is_nested:  # A replay may skip a nested operation.
             operation.note.patches = dict(self.answers)
-            # Later code may delete the `if`. Its call of this operation then stands for the patch.
+            # Later code may delete the `if` and keep the new branch. That code calls this operation
+            # without calling `run.patched` first, so its replay must be able to skip the markers.
             self._queue_markers_before(operation, skippable_at_step=operation.name)
 
     # ------------------------------------------------------------ trials
 
     @override
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
-        """Return whether an answer of this run is a guess that another replay may still invert.
+        """Return whether this run has guessed a branch, and another replay may try the other one.
 
-        While that is so, any record may come from the other branch, so `record` is not examined.
+        If the guess is wrong, any record may come from the other branch, so `record` is ignored.
         """
         return self._has_guessed and not self._is_last_trial
 
@@ -183,56 +233,58 @@ class UndeclaredPatches(PatchAnswers):
             return False  # All other branches have been tried.
         return any(_is_none_called(steps) for steps in self._unfinished_steps_per_guess)
 
-    def advance_trials(self) -> bool:
-        """Store the answers for the next replay to try, or return False if there are none."""
-        if self._is_last_trial:
-            # No answers match the records. Clear the trial, so that newer code starts afresh.
-            self._store_trial(inverted_answers=None)
+    def store_next_trial_after_failed_replay(self) -> bool:
+        """Store other results of `run.patched` for the next replay, because this one has failed.
+
+        Returns:
+            Whether there was anything left to try.
+        """
+        if self._is_last_trial:  # Every combination of results has now failed.
+            self._clear_trial()
             return False
         if not self._has_guessed:
-            return False  # There is no answer to invert.
-        self._store_trial(inverted_answers=self._next_inverted_answers())
+            return False  # The records have determined every result, so none can be changed.
+        self._store_trial(_Trial(self._next_flipped_answers(), self._last_outcome_position))
         return True
 
-    def _next_inverted_answers(self) -> dict[str, bool]:
-        """Return the next combination of inverted guesses, or {} if all have been tried.
+    def _next_flipped_answers(self) -> dict[str, bool]:
+        """Return the guessed results of `run.patched` that the next replay flips to the opposite.
 
-        It counts in binary: for the guessed patches a and b, it inverts b, then a, then both.
+        Successive replays try every combination. If the patches "a" and "b" were both guessed to be
+        False, the results are {"b": True}, {"a": True}, {"a": True, "b": True}, and finally {}.
         """
-        invertible_patches = self._guessed_patches[-_INVERTED_GUESSES_MAX:]
-        for patch in reversed(invertible_patches):
-            if patch not in self._inverted_answers:
-                # Keep the earlier patches as they are, invert this one, and reset the later ones.
-                return self._inverted_answers_before(patch) | {patch: not self.answers[patch]}
-        return {}
+        flippable_patches = self._guessed_patches[-_FLIPPED_GUESSES_MAX:]
+        unflipped = [patch for patch in flippable_patches if patch not in self._flipped_answers]
+        if not unflipped:
+            return {}
+        # Flip the last unflipped patch. Earlier patches keep their flips, and later ones lose them.
+        patch_to_flip = unflipped[-1]
+        earlier_patches = self._guessed_patches[: self._guessed_patches.index(patch_to_flip)]
+        kept_flips = {
+            patch: self._flipped_answers[patch]
+            for patch in earlier_patches
+            if patch in self._flipped_answers
+        }
+        return kept_flips | {patch_to_flip: not self.answers[patch_to_flip]}
 
-    def _inverted_answers_before(self, patch: str) -> dict[str, bool]:
-        """Return this trial's inverted answers for the patches that were guessed before `patch`."""
-        earlier_patches = self._guessed_patches[: self._guessed_patches.index(patch)]
-        inverted = self._inverted_answers
-        return {earlier: inverted[earlier] for earlier in earlier_patches if earlier in inverted}
-
-    def _store_trial(self, *, inverted_answers: dict[str, bool] | None) -> None:
-        """Store the answers for the next run to try, or None to end the trials.
-
-        The record replaces that of the previous trial. It has the form of a failure that no replay
-        raises, because the cluster lets only a failure be replaced.
-        """
-        previous = self._records.patch_trial
-        position = previous.position if previous else self._outbox.take_position()
-        note = Note(called_after_position=self._last_outcome_position, patches=inverted_answers)
-        self._outbox.add_record(
-            FailedStep(
-                PATCH_PREFIX, position, _TRIAL_TEXT, is_replayed=False, note=notes.encode(note)
-            )
+    def _clear_trial(self) -> None:
+        """Remove the stored results of `run.patched`, so that newer code can try all of them."""
+        self._store_trial(
+            _Trial(flipped_answers=None, last_outcome_position=self._last_outcome_position)
         )
 
+    def _store_trial(self, trial: _Trial) -> None:
+        """Queue a record with the results of `run.patched` that the next replay should try.
 
-def _did_older_code_take_over(answer: RecordedAnswer, older_code_records: list[StepRecord]) -> bool:
-    """Return whether older code has continued the task's function after it took a new branch."""
-    return answer.took_new_branch and has_call_of_task_function(
-        record for record in older_code_records if record.position > answer.position
-    )
+        The record replaces that of the previous trial. The cluster lets only a failure be replaced,
+        so the record is a `FailedStep`, with `is_replayed=False` so that no replay raises it.
+        """
+        previous_record = self._records.patch_trial
+        position = previous_record.position if previous_record else self._outbox.take_position()
+        note = notes.encode(trial.to_note())
+        self._outbox.add_record(
+            FailedStep(_TRIAL_RECORD_NAME, position, _TRIAL_TEXT, is_replayed=False, note=note)
+        )
 
 
 def _is_none_called(records: list[StepRecord]) -> bool:

@@ -27,31 +27,52 @@ class FinalStops:
         self._missing_classes: Final = missing_classes
         self._newer_code: Final = newer_code
 
-    def stop_unless_task_is_at_fault(self, error: BaseException | None) -> None:
-        """Stop the run instead of failing it, if the task itself is not at fault.
+    def stop_unless_task_is_at_fault(self, error: BaseException | None) -> Stop | None:
+        """Suspend, requeue or cancel the task if that is better than failing its attempt.
 
-        Its replay may need other code, it may have let `CancelRequested` propagate, or it may have
-        used a feature for which the nodes are too old.
+        Args:
+            error: What the task's function has raised, or None if it has returned.
+
+        Returns:
+            The run's stop, which may be an earlier one. With None, the run returns or fails.
+        """
+        self._stop_if_other_code_may_help(error)
+        self._stop_if_cancelled_or_nodes_too_old(error)
+        return self._state.stop
+
+    def _stop_if_other_code_may_help(self, error: BaseException | None) -> None:
+        """Suspend or requeue an `@app.durable` whose replay has failed, so other code can try.
+
+        That code is a newer version, the other branch of a patch, or else code that has the class
+        of a recorded exception.
+
+        Args:
+            error: What the task's function has raised. Even with None the replay may have failed,
+                because the function can catch the error of a divergence.
         """
         is_stopped_or_interrupted = self._state.stop is not None or is_interrupt(error)
-        if self._attempt.is_strict and not is_stopped_or_interrupted:
-            self._stop_if_other_code_may_help(error)
+        if is_stopped_or_interrupted or not self._attempt.is_strict:
+            return
+        self._store_missing_class_name_if_any(error)
+        # A task waits for a class only after newer code and other branches have been ruled out.
+        if not self._missing_classes.is_already_waiting_for_class:
+            self._newer_code.stop_if_replay_failed(error)
+        if self._state.stop is None:
+            self._missing_classes.suspend_if_class_is_missing()
+
+    def _store_missing_class_name_if_any(self, error: BaseException | None) -> None:
+        """Store the name of an exception class that the replay needs and this worker lacks."""
+        if self._state.missing_class_name:
+            return  # The replay of a failed step has already stored one.
+        if class_name := self._missing_classes.find_unimported_class_to_wait_for(error):
+            self._state.missing_class_name = class_name
+
+    def _stop_if_cancelled_or_nodes_too_old(self, error: BaseException | None) -> None:
+        """Cancel the task if it has raised `CancelRequested`, or requeue it for newer nodes."""
         if error is None or self._state.fatal_error is not None:
             return  # The function has returned, or a fatal error replaces its exception.
         if stop := self._cancellation_or_upgrade_stop(error):
             self._state.stop_unless_stopped(stop)
-
-    def _stop_if_other_code_may_help(self, error: BaseException | None) -> None:
-        """Stop the run if its replay has failed, and could succeed with other code.
-
-        Newer code or another branch of a patch comes first, because the first stop is kept. The
-        last resort is to wait for a worker that has the class of a recorded exception.
-        """
-        self._missing_classes.remember_unimported_class_if_at_fault(error)
-        # An earlier run that came to the last resort has already ruled out the first two.
-        if not self._missing_classes.is_continuing_earlier_wait:
-            self._newer_code.stop_if_replay_failed(error)
-        self._missing_classes.suspend_if_class_is_missing()
 
     def _cancellation_or_upgrade_stop(self, error: BaseException) -> Stop | None:
         """Return the stop for an error that means "cancelled" or "the nodes are too old"."""
@@ -69,7 +90,8 @@ def is_interrupt(error: BaseException | None) -> bool:
     """Return whether the worker or the user stopped the function, for example at its time limit."""
     if error is None:
         return False
-    # An interrupt is a BaseException, such as KeyboardInterrupt. Operations raise two others.
+    # An interrupt, such as KeyboardInterrupt, is not an `Exception`. Nor are `Suspended` and
+    # `CancelRequested`, but operations raise those as part of an ordinary run.
     is_ordinary = all(
         isinstance(leaf, Exception | Suspended | CancelRequested) for leaf in leaves(error)
     )
