@@ -6,13 +6,13 @@ is the only task with the short name, which is also how a worker finds it for a 
 """
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, TypeAlias
 
 from raftq.app.durable.compat.old_spawns import guess_renamings
 from raftq.app.durable.records import spawn_digests
-from raftq.app.durable.records.spawn_digests import JobOutlines, RecordedJobs, TaskName
+from raftq.app.durable.records.spawn_digests import EncodedJob, JobEncodings, RecordedJobs, TaskName
 from raftq.app.tasks.task import Task
 
 _Tasks: TypeAlias = Mapping[str, Task[..., Any]]
@@ -20,35 +20,37 @@ _NAMES_BYTES_MAX: Final = 1_000
 """The digests of the largest group leave 4 kB of a note free."""
 
 
-def full_names(jobs_as_written: JobOutlines) -> list[str] | None:
+def full_names(jobs_as_written: Sequence[EncodedJob]) -> list[str] | None:
     """Return the full names of a spawn's tasks, or None if they would not fit into its note."""
     names = sorted(set(spawn_digests.task_names(chain(*jobs_as_written))))
     return names if len(" ".join(names).encode()) <= _NAMES_BYTES_MAX else None
 
 
-def undo_moves(
-    app_tasks: _Tasks,
-    recorded: RecordedJobs,
-    *,
-    jobs_with_short_names: JobOutlines,
-    jobs_with_full_names: JobOutlines,
-) -> JobOutlines:
-    """Return `jobs_with_full_names`, with each moved task under the name that it was recorded with.
+def with_former_modules(
+    jobs: JobEncodings, recorded: RecordedJobs, app_tasks: _Tasks
+) -> JobEncodings:
+    """Return a replayed spawn's jobs, with each moved task under the module that was recorded.
 
     An earlier run spawned "shop.ship", which has since moved to "mail.ship". The recorded digests
-    cover the former name, so the job can match only under that one.
-
-    Args:
-        jobs_with_short_names: The same jobs, with task names such as "ship".
+    cover the former name, so the job can match only under that name. Of the two encodings of the
+    jobs, only `as_written` contains modules.
     """
-    current_full_names = spawn_digests.task_names(chain(*jobs_with_full_names))
-    short_names = spawn_digests.task_names(chain(*jobs_with_short_names))
-    search = _MoveSearch(app_tasks, dict(zip(current_full_names, short_names, strict=True)))
+    if not recorded.has_digests_as_written:
+        return jobs  # An older worker has made the record, and its digests cover no modules.
+    search = _MoveSearch(app_tasks, _short_names_by_full_name(jobs))
     renamings = search.possible_renamings(recorded.full_task_names)
-    # Only the digests of the jobs as written cover full names, so a move affects no others.
-    if renamings and recorded.has_digests_as_written:
-        return spawn_digests.with_recorded_names(jobs_with_full_names, renamings, recorded)
-    return jobs_with_full_names
+    if len(renamings) == 0:
+        return jobs
+    renamed_jobs = spawn_digests.with_recorded_names(jobs.as_written, renamings, recorded)
+    return jobs._replace(as_written=renamed_jobs)
+
+
+def _short_names_by_full_name(jobs: JobEncodings) -> dict[str, str]:
+    """Return the two names of each task in a spawn's jobs, such as {"mail.ship": "ship"}."""
+    # Both encodings list the same tasks in the same order, but only `as_written` has the modules.
+    names_with_modules = spawn_digests.task_names(chain(*jobs.as_written))
+    short_names = spawn_digests.task_names(chain(*jobs.as_enqueued))
+    return dict(zip(names_with_modules, short_names, strict=True))
 
 
 class _MoveSearch:
@@ -56,16 +58,16 @@ class _MoveSearch:
 
     Args:
         app_tasks: The App's tasks by their short names, or by their full names if they share one.
-        spawned_names: Maps the current full name of each child to its short name.
+        short_names: Maps the current full name of each child to its short name.
     """
 
-    def __init__(self, app_tasks: _Tasks, spawned_names: dict[str, str]) -> None:
+    def __init__(self, app_tasks: _Tasks, short_names: dict[str, str]) -> None:
         self._app_tasks: Final = app_tasks
         self._full_names_in_app: Final = {_full_name(task) for task in app_tasks.values()}
-        self._spawned_names: Final = spawned_names
+        self._spawned_short_names_by_full_name: Final = short_names
 
     def possible_renamings(self, recorded_names: list[str] | None) -> list[dict[str, str]]:
-        """Return candidate maps from current full names to former ones. None of them is empty.
+        """Return candidate maps from current full names to former ones. No map is empty.
 
         If "ship" has moved from `shop` to `mail`, the right one is {"mail.ship": "shop.ship"}.
 
@@ -83,10 +85,13 @@ class _MoveSearch:
         return [renaming for renaming in renamings if len(renaming) > 0]
 
     def _children_that_may_have_moved(self) -> list[TaskName]:
-        """Return the children with a unique short name, because only that identifies a move."""
+        """Return the spawn's child tasks that no other task shares a short name with.
+
+        A moved task is recognized by its short name, such as "ship", so that name must be unique.
+        """
         return [
             TaskName(module=full_name.removesuffix(f".{short_name}"), short_name=short_name)
-            for full_name, short_name in self._spawned_names.items()
+            for full_name, short_name in self._spawned_short_names_by_full_name.items()
             if self._has_unique_short_name(full_name, short_name)
         ]
 
@@ -104,7 +109,10 @@ class _MoveSearch:
     def _find_former_names(
         self, children: list[TaskName], recorded_names: list[str]
     ) -> dict[str, str]:
-        """Map each child to a recorded task that had its short name and no longer exists."""
+        """Map the full name of each child task that has moved to its former full name.
+
+        "mail.ship" has moved from `shop` if "shop.ship" was recorded and no longer exists.
+        """
         former_by_current_name: dict[str, str] = {}
         for child in children:
             suffix = f".{child.short_name}"
@@ -120,7 +128,8 @@ class _MoveSearch:
         """Return whether this App or another one has a task with this module and short name."""
         return (
             name.full_name in self._full_names_in_app
-            or name.full_name in self._spawned_names  # This run is spawning it, so it exists.
+            # A task that this run is spawning exists, even if it belongs to another App.
+            or name.full_name in self._spawned_short_names_by_full_name
             or _is_defined_in_imported_module(name)
         )
 
@@ -134,4 +143,5 @@ def _is_defined_in_imported_module(name: TaskName) -> bool:
 
 
 def _full_name(task: Task[..., Any]) -> str:
+    """Return a task's name with its module, such as "mail.ship"."""
     return f"{task._module}.{task.name}"

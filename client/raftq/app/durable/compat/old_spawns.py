@@ -6,7 +6,7 @@ from itertools import product
 from typing import TypeVar
 
 from raftq.app.durable.records import spawn_digests
-from raftq.app.durable.records.spawn_digests import JobOutlines, JobPairs, RecordedJobs, TaskName
+from raftq.app.durable.records.spawn_digests import EncodedJob, RecordedJobs, TaskName
 from raftq.app.errors import InvalidArguments
 from raftq.app.tasks.keys import unaligned_keys
 
@@ -16,8 +16,9 @@ T = TypeVar("T")
 def match_with_current_or_old_keys(match: Callable[[], T | None]) -> T | None:
     """Call `match` with today's task keys and, if it finds nothing, with those of raftq 0.3.0.
 
-    A spawn's digests cover the keys of its children. Inside `unaligned_keys()`, a key function
-    receives its arguments as in 0.3.0, which can give a task in a chain another key.
+    A spawn's digests cover the keys, such as unique keys, that its children compute from their
+    arguments. Inside `unaligned_keys()`, a key function receives its arguments as in 0.3.0, which
+    can give a task in a chain a different key.
 
     Args:
         match: Computes the children's keys, and compares the spawn with its record.
@@ -28,55 +29,54 @@ def match_with_current_or_old_keys(match: Callable[[], T | None]) -> T | None:
         return match()
 
 
-def draft_with_best_keys(
-    recorded_count: int, *, draft: Callable[[], T], count_matches: Callable[[T], int]
+def build_with_best_matching_keys(
+    *, build: Callable[[], T], count_matching_jobs: Callable[[T], int], recorded_job_count: int
 ) -> T:
-    """Rebuild a replayed spawn with the task keys that match its record best: today's or 0.3.0's.
+    """Build a replayed spawn with the task keys that match its record best: today's or 0.3.0's.
 
     A task can compute keys from its arguments, and the record's digests cover them. For a task in
-    a chain, raftq 0.3.0 passed other arguments to the key function. `unaligned_keys()` restores
-    that behaviour, in case such a worker made the record.
+    a chain, raftq 0.3.0 passed different arguments to the key function. `unaligned_keys()` restores
+    that behaviour, in case a worker of that release has made the record.
 
     Args:
-        recorded_count: The number of jobs in the record.
-        draft: Builds the spawn's child tasks without enqueuing them. It raises InvalidArguments if
+        build: Builds the spawn's child tasks without enqueuing them. It raises InvalidArguments if
             a key cannot be computed.
-        count_matches: Returns how many jobs of a result of `draft` match the record.
+        count_matching_jobs: Returns how many jobs of a built spawn match the record.
     """
     try:
-        with_current_keys = draft()
-    except InvalidArguments:  # The children exist already, so it is too late to reject their keys.
+        with_current_keys = build()
+    except InvalidArguments:  # An earlier run has enqueued the tasks, so the old keys may work.
         with unaligned_keys():
-            return draft()
-    if count_matches(with_current_keys) >= recorded_count:
+            return build()
+    if count_matching_jobs(with_current_keys) >= recorded_job_count:
         return with_current_keys
     with suppress(InvalidArguments), unaligned_keys():
-        with_old_keys = draft()
-        return max(with_current_keys, with_old_keys, key=count_matches)
+        with_old_keys = build()
+        return max(with_current_keys, with_old_keys, key=count_matching_jobs)
     return with_current_keys  # The old keys cannot be computed.
 
 
-def may_differ_only_in_declarations(
-    recorded: RecordedJobs, jobs_with_defaults: JobOutlines, pairs: JobPairs
+def may_differ_only_in_task_defaults(
+    recorded: RecordedJobs, jobs: Sequence[EncodedJob], matches: dict[int, int]
 ) -> bool:
-    """Return whether a changed declaration, such as a new queue, can explain the unpaired jobs.
+    """Return whether a task's new default, such as its queue, can explain a spawn's unmatched jobs.
 
     An older worker recorded the group [ship(1), ship(2), bill(1)]. If `ship` then gets a new queue,
     both of its jobs stop matching, and `bill` keeps its index. If only one `ship` stops matching,
     or `bill` has another index, the group itself has changed.
 
     Args:
-        pairs: Maps the index of each job that still matches to its index in the record.
+        matches: Maps the index of each job that matches to its index in the record.
     """
-    if recorded.has_digests_as_written:  # Those digests would have matched despite such a change.
+    if recorded.has_digests_as_written:
+        return False  # A newer worker's digests omit the defaults, so the jobs would have matched.
+    if len(jobs) != recorded.count:
         return False
-    if len(jobs_with_defaults) != recorded.count:
-        return False
-    names_by_job = [spawn_digests.task_names(job) for job in jobs_with_defaults]
-    paired_names = {names_by_job[index] for index in pairs}
-    unpaired_names = {names for index, names in enumerate(names_by_job) if index not in pairs}
-    has_same_order = all(index == recorded_index for index, recorded_index in pairs.items())
-    return has_same_order and unpaired_names.isdisjoint(paired_names)
+    names_by_job = [spawn_digests.task_names(job) for job in jobs]
+    matched_names = {names_by_job[index] for index in matches}
+    unmatched_names = {names for index, names in enumerate(names_by_job) if index not in matches}
+    has_same_order = all(index == recorded_index for index, recorded_index in matches.items())
+    return has_same_order and unmatched_names.isdisjoint(matched_names)
 
 
 def guess_renamings(

@@ -48,6 +48,7 @@ class Children:
         """The ids of the tasks whose outcomes a wait of this run has read."""
 
     def load(self, outcomes: Sequence[ChildOutcome]) -> None:
+        """Store the outcomes of child tasks that the cluster has sent with the task's records."""
         self._outcomes = {outcome.id: outcome for outcome in outcomes}
 
     def add_spawned(self, spawn_name: str, encoded_ids: bytes) -> None:
@@ -56,7 +57,7 @@ class Children:
 
     def has_spawned(self, task_id: UUID) -> bool:
         """Return whether this run has spawned a task."""
-        self._decode_spawned_ids()  # Few runs ask, so the ids are decoded only now.
+        self._decode_spawned_ids()  # Few runs call this method, so the ids are decoded lazily.
         return task_id in self._spawned_ids
 
     def _decode_spawned_ids(self) -> None:
@@ -64,14 +65,14 @@ class Children:
         for spawn_name, encoded_ids in list(self._encoded_ids_by_spawn.items()):
             ids_by_job = decode_ids(encoded_ids)
             self._spawned_ids.update(*ids_by_job)
-            # Remove them only now, so that another thread always finds them in one of the two.
+            # Remove the entry last, so that another thread never misses these ids.
             self._encoded_ids_by_spawn.pop(spawn_name, None)
 
     def awaited_ids(self, name: str, jobs: Sequence[Job[Any]]) -> list[bytes]:
         """Validate the jobs that the wait `name` was given, and return their distinct ids.
 
         Raises:
-            InvalidStep: One is this task itself or is debounced, or there are too many.
+            InvalidStep: A job is this task's own or is debounced, or there are too many jobs.
         """
         ids = dict.fromkeys([job.id.bytes for job in jobs])
         if self._attempt.task_id.bytes in ids:
@@ -87,14 +88,14 @@ class Children:
             )
         return list(ids)
 
-    def fill_outcomes(self, name: str, jobs: Sequence[Job[Any]]) -> None:
-        """Give each job the result or the failure that its task had when the wait `name` ended.
+    def cache_outcomes_in_jobs(self, name: str, jobs: Sequence[Job[Any]]) -> None:
+        """Store each joined task's outcome in its job, so that `job.result()` needs no request.
 
-        A replay needs that outcome even after the child's result TTL. So the cluster copies it into
-        this task's records, or else *pins* the result, which then does not expire.
+        The cluster copied these outcomes into this task's records when the wait `name` ended, so
+        every replay sees the same ones. A result that has no copy may expire, which is reported.
         """
-        first_at_risk: ChildOutcome | None = None  # It is neither copied nor pinned.
-        for job in jobs:  # A join may have a thousand, so the common case calls no helper.
+        outcomes_without_copy: list[ChildOutcome] = []
+        for job in jobs:  # A join may have a thousand jobs, so the common case calls no helper.
             outcome = self._outcomes.get(job.id.bytes)
             if outcome is None:
                 raise self._unrecorded_job_error(name, job)
@@ -102,33 +103,41 @@ class Children:
                 self._state.fail_attempt_and_raise(codec_error)
             self.joined_ids.add(outcome.id)
 
-            # Cache the outcome in the job, so that `job.result()` does not ask the cluster for it.
             if outcome.state is None or outcome.is_result_omitted:
-                # There is no copy to cache: the task was unknown, or its result was too large.
-                if not outcome.is_result_pinned and first_at_risk is None:
-                    first_at_risk = outcome
-            elif outcome.state is _DONE and not (outcome.result or b"").startswith(CODEC_PREFIX):
-                # A success that no codec has encoded needs no status, which is costly to build.
-                job._finished = outcome
-            else:
+                # The cluster did not know the task, or its result was too large to copy.
+                outcomes_without_copy.append(outcome)
+                continue
+            is_encoded_by_codec = (outcome.result or b"").startswith(CODEC_PREFIX)
+            if outcome.state is _DONE and not is_encoded_by_codec:
+                job._finished = outcome  # A job accepts this too, and a status is costly to build.
+            else:  # For a failure, or a result that a codec has encoded, a job needs a status.
                 job._finished = _status_of(outcome, outcome.state, self._cause_of(job, outcome))
-        if first_at_risk is not None:
-            self._fail_or_warn_result_at_risk(name, first_at_risk)
+        self._fail_or_warn_if_result_may_expire(name, outcomes_without_copy)
 
     def _unrecorded_job_error(self, name: str, job: Job[Any]) -> BaseException:
-        """Return the error for a job that the wait `name` did not include when it was recorded."""
+        """Return the error for a replay in which the wait `name` has a job that was not recorded.
+
+        The usual cause is that the task has started its jobs with `enqueue`, which returns new ids
+        in every replay. `run.spawn` enqueues them once, and returns the same ids in every replay.
+        """
         return self._state.mismatch_error(
             f"step {name!r} waited for other tasks than {job.id}",
-            "start them with `spawn`, which does that once",
+            advice="start them with `spawn`, which does that once",
         )
 
-    def _fail_or_warn_result_at_risk(self, name: str, outcome: ChildOutcome) -> None:
-        """Report a child's result that may be gone when a later replay needs it.
+    def _fail_or_warn_if_result_may_expire(
+        self, name: str, outcomes_without_copy: Sequence[ChildOutcome]
+    ) -> None:
+        """Report the first result of the wait `name` that may expire before a replay reads it.
 
-        An `@app.durable` fails now, rather than in that replay. An `@app.task` only gets a warning,
-        because it may finish before the result expires.
+        The task's records have no copy of these results, so they last only if the cluster has
+        *pinned* them, which suspends their TTL. An `@app.durable` fails now, rather than in a later
+        replay. An `@app.task` only gets a warning, because it may finish before the result expires.
         """
-        reason = _why_not_kept(outcome)
+        unpinned = [outcome for outcome in outcomes_without_copy if not outcome.is_result_pinned]
+        if len(unpinned) == 0:
+            return
+        reason = _why_not_kept(unpinned[0])
         if self._attempt.is_strict:
             self._state.raise_fatal(InvalidStep(f"step {name!r} failed: {reason}"))
         self._attempt.warn("joined_result_not_kept", step=name, reason=reason)

@@ -47,13 +47,13 @@ class Joins:
         joined_ids = self._children.joined_ids
         unjoined_ids = [task_id for task_id in task_ids if task_id not in joined_ids]
         timeout_ms, until_ms = parse_timeout(timeout)
-        item = WaitItem(self._attempt.token, name, timeout_ms, until_ms, tasks=unjoined_ids)
-        # A recorded wait is replayed even with nothing left to join, or it would look skipped.
+        wait = WaitItem(self._attempt.token, name, timeout_ms, until_ms, tasks=unjoined_ids)
+        # A recorded wait is replayed even if no job is left, because skipping a record diverges.
         if unjoined_ids or self._cursor.has_record_to_replay(name):
-            await self._waits.wait(driver, item, (StepKind.TASKS, StepKind.TIMEOUT))
+            await self._waits.wait(driver, wait, (StepKind.TASKS, StepKind.TIMEOUT))
         else:  # Earlier waits of this run have already read every outcome.
             self._waits.skip(name)
-        self._children.fill_outcomes(name, jobs)
+        self._children.cache_outcomes_in_jobs(name, jobs)
         return await self._results(driver, jobs)
 
     async def _results(self, driver: StepDriver, jobs: Sequence[Job[Any]]) -> list[Any]:
@@ -90,25 +90,30 @@ class Joins:
             raise InvalidStep(f"step {name!r} needs a signal's name or a job to wait for")
         task_ids = self._children.awaited_ids(name, jobs)
         timeout_ms, until_ms = parse_timeout(timeout)
-        item = WaitItem(  # With `is_first`, one finished job ends the wait instead of all of them.
+        wait = WaitItem(  # With `is_first`, one finished job is enough to end the wait.
             self._attempt.token, name, timeout_ms, until_ms, signals, task_ids, is_first=True
         )
         # `run.first` came with the same version of the nodes as recorded failures.
         self._state.require_nodes_since(Since.STEP_FAILURES, "run.first")
-        signal_or_step = await self._signal_waits.receive(driver, item, annotation, is_named=True)
-        if isinstance(signal_or_step, ReceivedSignal):
-            return signal_or_step
-        # A job has ended the wait, and the value of the recorded step is its id.
-        finished_job = self._find_job_or_raise(name, jobs, task_id=signal_or_step.value)
-        self._children.fill_outcomes(name, [finished_job])
+        signal_or_record = await self._signal_waits.receive(driver, wait, annotation, is_named=True)
+        if isinstance(signal_or_record, ReceivedSignal):
+            return signal_or_record
+        # A job has ended the wait, and the value of the wait's record is that job's id.
+        finished_job = self._find_job_or_raise(name, jobs, task_id=signal_or_record.value)
+        self._children.cache_outcomes_in_jobs(name, [finished_job])
         return finished_job
 
     def _find_job_or_raise(self, name: str, jobs: Sequence[Job[Any]], task_id: bytes) -> Job[Any]:
-        """Return the job that has ended the wait `name`, or raise if a replay has other jobs."""
+        """Return the job that has ended the wait `name`, given its recorded `task_id`.
+
+        Raises:
+            InvalidStep: This replay waits for different jobs, for example because the task has
+                started them with `enqueue`, which returns new ids in every replay.
+        """
         for job in jobs:
             if job.id.bytes == task_id:
                 return job
         raise self._state.mismatch_error(
             f"step {name!r} was recorded for other tasks",
-            "start them with `spawn`, which does that once",
+            advice="start them with `spawn`, which does that once",
         )

@@ -1,4 +1,4 @@
-"""Turns the work of a spawn into the tasks to enqueue, and the outlines that identify them."""
+"""Turns the work of a spawn into the tasks to enqueue, and the encodings that identify them."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftq.app.durable.code_changes import moved_children
 from raftq.app.durable.records import spawn_digests
 from raftq.app.durable.records.notes import Note
-from raftq.app.durable.records.spawn_digests import JobOutlines
+from raftq.app.durable.records.spawn_digests import JobEncodings
 from raftq.app.errors import InvalidStep
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import Draft, DraftBatch
@@ -14,67 +14,75 @@ from raftq.app.tasks.flows import Group
 from raftq.protocol.fields import OnConflict
 
 MakePlan: TypeAlias = Callable[[Any], DraftBatch[Any]]
+"""Builds the tasks for a call, a workflow or a group, without enqueuing them."""
 
 
-class DraftedSpawn(NamedTuple):
+class BuiltSpawn(NamedTuple):
     """The tasks of a spawn, built but not enqueued. Only a group can have more than one job."""
 
-    plan: DraftBatch[Any]
+    unsent_tasks: Sequence[Draft[Any]]
     jobs: list[Job[Any]]
-    jobs_with_defaults: JobOutlines
-    """For each job, the exact name, queue, keys and arguments of its tasks."""
-    jobs_as_written: JobOutlines
-    """The same without what the tasks' declarations add, such as a queue or a default."""
+    """The jobs of those tasks. Their ids are new, so a replay replaces them with recorded ones."""
+    encodings: JobEncodings
+    """The name, queue, keys and arguments of each job's tasks, which a replay compares."""
 
     def note(self) -> Note:
         """Return a note with the digests by which a replay recognizes these jobs."""
-        full_task_names = moved_children.full_names(self.jobs_as_written)
-        return spawn_digests.make_note(
-            self.jobs_with_defaults, self.jobs_as_written, full_task_names
-        )
+        full_task_names = moved_children.full_names(self.encodings.as_written)
+        return spawn_digests.make_note(self.encodings, full_task_names)
 
 
-EMPTY_SPAWN: Final = DraftedSpawn(
-    DraftBatch([], lambda _: ()), jobs=[], jobs_with_defaults=[], jobs_as_written=[]
+NOTHING_TO_ENQUEUE: Final = BuiltSpawn(
+    unsent_tasks=[], jobs=[], encodings=JobEncodings(as_enqueued=[], as_written=[])
 )
 
 
-def draft_spawn(name: str, work: object, make_plan: MakePlan) -> DraftedSpawn:
-    """Build the tasks that the spawn `name` starts without enqueuing them, or raise InvalidStep.
+def build_spawn(name: str, work: object, make_plan: MakePlan) -> BuiltSpawn:
+    """Build the tasks that the spawn `name` starts, without enqueuing them, or raise InvalidStep.
 
-    A replay compares their *outlines*: the encoded name, queue, keys and arguments of each task.
+    Args:
+        work: A call of a task, a workflow or a group.
     """
-    plan = make_plan(work)
-    jobs = _jobs_of_plan(plan, is_group=isinstance(work, Group))
-    _raise_if_not_spawnable(name, plan, jobs)
-    drafts_by_job = _group_drafts_by_job(plan.drafts, jobs)
-    return DraftedSpawn(
-        plan,
-        jobs,
-        jobs_with_defaults=[[draft._outline() for draft in drafts] for drafts in drafts_by_job],
-        # These omit what `@app.task(…)` adds, such as a queue, which a deployment may change.
-        jobs_as_written=[[draft._call_outline() for draft in drafts] for drafts in drafts_by_job],
-    )
+    batch = make_plan(work)
+    jobs = _jobs_before_enqueue(batch, is_group=isinstance(work, Group))
+    _raise_if_not_spawnable(name, batch.drafts, jobs)
+    return BuiltSpawn(batch.drafts, jobs, _encode_jobs(jobs, batch.drafts))
 
 
-def _jobs_of_plan(plan: DraftBatch[Any], *, is_group: bool) -> list[Job[Any]]:
-    """Return the jobs that enqueuing a plan would return: one, or one for each group member."""
-    job_or_jobs = plan.outcome({})  # It takes the cluster's replies, and there are none yet.
+def _jobs_before_enqueue(batch: DraftBatch[Any], *, is_group: bool) -> list[Job[Any]]:
+    """Return the jobs of tasks that are not enqueued yet: one, or one for each group member.
+
+    The worker chooses the ids of the tasks, so their jobs need no reply from the cluster.
+    """
+    make_jobs_from_replies = batch.outcome
+    job_or_jobs = make_jobs_from_replies({})
     return job_or_jobs if is_group else [job_or_jobs]
 
 
-def _group_drafts_by_job(
-    drafts: Sequence[Draft[Any]], jobs: Sequence[Job[Any]]
+def _encode_jobs(jobs: Sequence[Job[Any]], unsent_tasks: Sequence[Draft[Any]]) -> JobEncodings:
+    """Encode the name, queue, keys and arguments of each job's tasks, for a replay to compare."""
+    tasks_by_job = _group_tasks_by_job(unsent_tasks, jobs)
+    return JobEncodings(
+        as_enqueued=[[task._outline() for task in tasks] for tasks in tasks_by_job],
+        # These omit what `@app.task(…)` adds, such as a queue, which a deployment may change.
+        as_written=[[task._call_outline() for task in tasks] for tasks in tasks_by_job],
+    )
+
+
+def _group_tasks_by_job(
+    unsent_tasks: Sequence[Draft[Any]], jobs: Sequence[Job[Any]]
 ) -> list[list[Draft[Any]]]:
-    """Return the drafts of each job: those of all tasks in its workflow, or else only its own."""
-    drafts_by_id = {draft.id: draft for draft in drafts}
-    return [[drafts_by_id[task_id] for task_id in job._flow_ids or [job.id]] for job in jobs]
+    """Return the tasks of each job: all tasks in its workflow, or else only its own."""
+    tasks_by_id = {task.id: task for task in unsent_tasks}
+    return [[tasks_by_id[task_id] for task_id in job._flow_ids or [job.id]] for job in jobs]
 
 
-def _raise_if_not_spawnable(name: str, plan: DraftBatch[Any], jobs: Sequence[object]) -> None:
+def _raise_if_not_spawnable(
+    name: str, unsent_tasks: Sequence[Draft[Any]], jobs: Sequence[object]
+) -> None:
     """Raise InvalidStep for work that a spawn cannot record as fixed task ids."""
-    for draft in plan.drafts:
-        options = draft._new_task.options
+    for task in unsent_tasks:
+        options = task._new_task.options
         if options is not None and options.on_conflict is OnConflict.EXISTING:
             raise InvalidStep(
                 f"step {name!r} cannot start a task with on_conflict='existing', whose id is not "

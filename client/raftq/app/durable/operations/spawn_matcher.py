@@ -7,176 +7,213 @@ from uuid import UUID
 
 from raftq.app.durable.code_changes import moved_children
 from raftq.app.durable.compat import old_spawns
-from raftq.app.durable.operations.spawn_drafts import DraftedSpawn, MakePlan, draft_spawn
+from raftq.app.durable.operations.spawn_drafts import BuiltSpawn, MakePlan, build_spawn
 from raftq.app.durable.records import notes, spawn_digests
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
-from raftq.app.durable.records.spawn_digests import JobOutlines, JobPairs, RecordedJobs
+from raftq.app.durable.records.spawn_digests import EncodedJob, JobEncodings, RecordedJobs
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.state import RunState
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import Draft
-from raftq.app.tasks.flows import Flow, Predecessors
+from raftq.app.tasks.flows import Flow, Predecessors, TaskSource
 from raftq.app.tasks.task import TaskOwner
 from raftq.protocol.steps import RecordedStep
 
 NO_ID: Final = UUID(int=0)
-"""The id of a template job, which a recorded id replaces."""
+"""The id of a placeholder job, which a recorded id replaces."""
 
 
 class SpawnMatch(NamedTuple):
     """Which recorded job belongs to each job that a spawn returns."""
 
-    templates: list[Job[Any]]
+    placeholder_jobs: list[Job[Any]]
     """For each job that the code starts, a job with its result type, but without its real id."""
     recorded_indexes: Sequence[int]
     """For each job to return, the index of its ids in the record."""
 
 
 def match_unchanged(work: Any, note: Note) -> SpawnMatch | None:
-    """Match a spawn that starts the same jobs as its record, without building their tasks.
+    """Match a replayed spawn with its record, or return None unless it starts the same jobs.
 
-    This is a replay's fast path. If it returns None, the tasks must be built and compared.
+    This is a replay's fast path, which does not build the child tasks. It also returns None for
+    work that it does not handle, and the spawn then builds the tasks to compare them.
+
+    Args:
+        work: What the task has passed to `run.spawn`: a call of a task, a workflow or a group.
     """
-    if isinstance(work, Draft):  # Its task has already been built, so there is nothing to save.
-        return None
-    members: list[Flow[Any]] = getattr(work, "_members", [work])  # Only a group has members.
+    is_already_built = isinstance(work, Draft)
+    if is_already_built:
+        return None  # The fast path would save nothing.
+    flows: list[Flow[Any]] = getattr(work, "_members", [work])  # Only a group has members.
     recorded = RecordedJobs(note)
     # The digests cover the keys of tasks, which raftq 0.3.0 computed differently.
-    return old_spawns.match_with_current_or_old_keys(lambda: _match_members(members, recorded))
+    return old_spawns.match_with_current_or_old_keys(lambda: _match_all_flows(flows, recorded))
 
 
-def _match_members(members: Sequence[Flow[Any]], recorded: RecordedJobs) -> SpawnMatch | None:
-    """Pair each member of a spawn with an equal recorded job, or return None unless all have one.
-
-    Jobs are equal if their tasks have the same *outlines*: names, queues, keys and arguments.
-    """
-    no_predecessors = Predecessors()
-    try:
-        descriptions = [member._outline(no_predecessors) for member in members]
-    except Exception:
-        return None  # The spawn then builds the tasks, which reports the invalid argument.
-    jobs_with_defaults = [outlines for outlines, _ in descriptions]
-    result_tasks = [result_task for _, result_task in descriptions]
-    has_nested_group = not all(result_tasks)  # No single task produces the result of a group.
-    if not members or has_nested_group:
-        return None  # The fast path does not handle empty or nested groups.
-    recorded_indexes = spawn_digests.pair_jobs(jobs_with_defaults, recorded)
+def _match_all_flows(flows: Sequence[Flow[Any]], recorded: RecordedJobs) -> SpawnMatch | None:
+    """Match each call or workflow of a spawn with an equal recorded job, or else return None."""
+    encoded = _encode_without_building(flows)
+    if encoded is None:
+        return None
+    recorded_indexes = spawn_digests.pair_jobs(encoded.jobs, recorded)
     if recorded_indexes is None:
         return None
-    return SpawnMatch(_template_jobs(result_tasks), recorded_indexes)
+    return SpawnMatch(_placeholder_jobs(encoded.result_tasks), recorded_indexes)
 
 
-def _template_jobs(task_sources: Sequence[Any]) -> list[Job[Any]]:
-    """Return a job for each task, which has its result type but no id. Equal tasks share one."""
-    templates = {source: source._task.job(NO_ID) for source in set(task_sources)}
-    return [templates[source] for source in task_sources]
+class _EncodedFlows(NamedTuple):
+    """The calls and workflows of a spawn. Each of them has one item in both lists."""
+
+    jobs: Sequence[EncodedJob]
+    result_tasks: Sequence[TaskSource[Any]]
+    """The task that returns each job's result, such as the last task of a chain."""
+
+
+def _encode_without_building(flows: Sequence[Flow[Any]]) -> _EncodedFlows | None:
+    """Encode the names, queues, keys and arguments of a spawn's tasks, without building the tasks.
+
+    This returns None for an invalid argument, an empty group or a nested group. The spawn then
+    builds the tasks, which handles those cases.
+    """
+    no_predecessors = Predecessors()  # The members of a group do not wait for each other.
+    try:
+        job_and_task_pairs = [flow._outline(no_predecessors) for flow in flows]
+    except Exception:  # An argument is invalid.
+        return None
+    jobs = [job for job, _ in job_and_task_pairs]
+    result_tasks = [task for _, task in job_and_task_pairs if task is not None]
+    has_nested_group = len(result_tasks) < len(flows)  # No single task returns a group's result.
+    if not flows or has_nested_group:
+        return None
+    return _EncodedFlows(jobs, result_tasks)
+
+
+def _placeholder_jobs(tasks: Sequence[TaskSource[Any]]) -> list[Job[Any]]:
+    """Return a job without an id for each task. A replay copies it, and adds the recorded id.
+
+    The job supplies the task's result type. A group often repeats a task, which gets only one job.
+    """
+    # A task may be wrapped by `.options(…)`. `_task` is the plain one, which can create jobs.
+    job_by_task = {task: cast(Any, task)._task.job(NO_ID) for task in set(tasks)}
+    return [job_by_task[task] for task in tasks]
 
 
 class SpawnMatcher:
-    """Matches a spawn that had to be drafted, for example because its children have changed."""
+    """Matches the built tasks of a spawn with its record, and reports if they have changed."""
 
     def __init__(self, attempt: DurableAttempt, state: RunState, records: LoadedRecords) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
         self._records: Final = records
 
-    def draft_as_recorded(
-        self, name: str, work: object, make_plan: MakePlan, note: Note
-    ) -> DraftedSpawn:
-        """Build the tasks of a recorded spawn, with the task keys that match most of its jobs.
+    def build_for_comparison(
+        self, name: str, work: object, make_plan: MakePlan, recorded_note: Note
+    ) -> BuiltSpawn:
+        """Build the child tasks of a replayed spawn, so that they can be compared with its record.
 
-        Those are either today's keys or those of raftq 0.3.0, which may have made the record.
+        The record may come from raftq 0.3.0, which computed keys such as a task's unique key
+        differently. This uses the old keys if more jobs then match the record.
+
+        Args:
+            work: A call of a task, a workflow or a group.
+            make_plan: Builds the child tasks for `work`, without enqueuing them.
         """
-        recorded = RecordedJobs(note)
+        recorded = RecordedJobs(recorded_note)
 
-        def count_matches(spawn: DraftedSpawn) -> int:
-            pairs = self._pair_despite_moves(
-                spawn.jobs_with_defaults, spawn.jobs_as_written, recorded
-            )
-            return len(pairs)
+        def count_matching_jobs(spawn: BuiltSpawn) -> int:
+            return len(self._match_allowing_moved_tasks(spawn.encodings, recorded))
 
-        return old_spawns.draft_with_best_keys(
-            recorded.count,
-            draft=partial(draft_spawn, name, work, make_plan),
-            count_matches=count_matches,
+        return old_spawns.build_with_best_matching_keys(
+            build=partial(build_spawn, name, work, make_plan),
+            count_matching_jobs=count_matching_jobs,
+            recorded_job_count=recorded.count,
         )
 
     def match_drafted(
-        self, step: RecordedStep, spawn: DraftedSpawn, recorded_count: int, *, is_group: bool
+        self, spawn_record: RecordedStep, jobs: JobEncodings, recorded_count: int, *, is_group: bool
     ) -> Sequence[int]:
-        """Return the index in the record of each job to return, and report if the jobs differ."""
-        recorded = RecordedJobs(notes.decode(step.note))
-        if not recorded.has_digests:  # There is nothing to compare, so jobs keep their positions.
+        """Return, for each of this run's jobs, the index of its ids in the spawn's record.
+
+        If [a, b] was recorded and this run spawns [b, a], the result is [1, 0]. If more than the
+        order has changed, this may report a divergence, which raises in a strict task.
+        """
+        recorded = RecordedJobs(notes.decode(spawn_record.note))
+        if not recorded.has_digests:  # There is nothing to compare, so assume the recorded order.
             return range(recorded_count)
-        recorded_indexes = spawn_digests.pair_jobs(spawn.jobs_with_defaults, recorded)
+        recorded_indexes = spawn_digests.pair_jobs(jobs.as_enqueued, recorded)
         if recorded_indexes is not None:  # The jobs are unchanged, apart from their order.
             return recorded_indexes
-        return self._match_changed_jobs(step, spawn, recorded, is_group=is_group)
+        return self._match_changed_jobs_or_diverge(spawn_record, jobs, recorded, is_group=is_group)
 
-    def _match_changed_jobs(
-        self, step: RecordedStep, spawn: DraftedSpawn, recorded: RecordedJobs, *, is_group: bool
+    def _match_changed_jobs_or_diverge(
+        self,
+        spawn_record: RecordedStep,
+        jobs: JobEncodings,
+        recorded: RecordedJobs,
+        *,
+        is_group: bool,
     ) -> list[int]:
-        """Return the index in the record of each job, and report if any is not recognizable.
+        """Return each job's index in the record, for a spawn whose jobs have changed since then.
 
-        A job is still recognizable if, for example, its task has only moved to another module.
+        A job still matches if its task only has a new module or a new default, such as its queue.
+        Any other change may be a divergence. If the run continues, unmatched jobs get the indexes
+        that are left over.
         """
-        # A replay returns as many jobs as were recorded, so any further ones are not paired.
-        jobs_with_defaults = spawn.jobs_with_defaults[: recorded.count]
-        jobs_as_written = spawn.jobs_as_written[: recorded.count]
-        pairs = self._pair_despite_moves(jobs_with_defaults, jobs_as_written, recorded)
-        are_all_paired = len(pairs) == len(spawn.jobs_with_defaults) == recorded.count
-        if not are_all_paired:
-            # In an older worker's record, a job looks different if its task only has a new queue.
-            may_be_same_jobs = old_spawns.may_differ_only_in_declarations(
-                recorded, spawn.jobs_with_defaults, pairs
+        # A replay returns only as many jobs as were recorded.
+        returned_jobs = jobs.limited_to(recorded.count)
+        recorded_index_by_job = self._match_allowing_moved_tasks(returned_jobs, recorded)
+        do_all_match = len(recorded_index_by_job) == jobs.job_count == recorded.count
+        if not do_all_match:
+            # In an older worker's record, even a new default queue keeps a job from matching.
+            may_be_same_jobs = old_spawns.may_differ_only_in_task_defaults(
+                recorded, jobs.as_enqueued, recorded_index_by_job
             )
-            has_other_members = is_group and not may_be_same_jobs
-            self._diverge_unless_change_is_allowed(step, has_other_members=has_other_members)
-        return _fill_with_leftovers(pairs, recorded.count)
+            self._diverge_if_change_is_forbidden(
+                spawn_record, have_group_members_changed=is_group and not may_be_same_jobs
+            )
+        return _fill_with_leftovers(recorded_index_by_job, recorded.count)
 
-    def _diverge_unless_change_is_allowed(
-        self, step: RecordedStep, *, has_other_members: bool
+    def _diverge_if_change_is_forbidden(
+        self, spawn_record: RecordedStep, *, have_group_members_changed: bool
     ) -> None:
-        """Diverge because a spawn's jobs differ from its record, unless that is allowed.
+        """Report a divergence for a spawn whose jobs differ from its record, if that is forbidden.
 
-        A higher `version=`, for example, allows it. Even then, a strict task must keep the members
-        of a group: if [a, b] became [a, x], x would get the result of b.
+        The jobs may differ if older code (a lower `version=`) has made the record, or after an
+        operator override. Even then, a strict task must keep the members of a group: if [a, b]
+        became [a, x], x would get the result of b.
         """
-        if self._records.must_match(step):
+        is_any_change_forbidden = self._records.must_match(spawn_record)
+        if is_any_change_forbidden:
             self._state.raise_or_warn_divergence(
-                f"step {step.name!r} was recorded with other child tasks"
+                f"step {spawn_record.name!r} was recorded with other child tasks"
             )
-        elif has_other_members and self._attempt.is_strict:
+        elif have_group_members_changed and self._attempt.is_strict:
             self._state.raise_or_warn_divergence(
-                f"step {step.name!r} was recorded for a group with other members, so children "
-                "would get each other's results"
+                f"step {spawn_record.name!r} was recorded for a group with other members, so "
+                "children would get each other's results"
             )
 
-    def _pair_despite_moves(
-        self, jobs_with_defaults: JobOutlines, jobs_as_written: JobOutlines, recorded: RecordedJobs
-    ) -> JobPairs:
-        """Map each job's index to its index in the record, even if its task has a new module.
+    def _match_allowing_moved_tasks(
+        self, jobs: JobEncodings, recorded: RecordedJobs
+    ) -> dict[int, int]:
+        """Map each job's index to its index in the record. Omit jobs that match no recorded job.
 
-        Both lists describe the same jobs. Only the second contains the modules of their tasks.
+        A job matches even if the function of its task has since moved to another module.
         """
         app_tasks = cast(TaskOwner, self._attempt.app).tasks
-        jobs_under_recorded_names = moved_children.undo_moves(
-            app_tasks,
-            recorded,
-            jobs_with_short_names=jobs_with_defaults,
-            jobs_with_full_names=jobs_as_written,
-        )
-        return spawn_digests.pair_recognizable_jobs(
-            jobs_with_defaults, jobs_under_recorded_names, recorded
-        )
+        jobs_with_former_modules = moved_children.with_former_modules(jobs, recorded, app_tasks)
+        return spawn_digests.match_jobs_partially(jobs_with_former_modules, recorded)
 
 
-def _fill_with_leftovers(pairs: JobPairs, job_count: int) -> list[int]:
-    """Return each job's index in the record. Unpaired jobs get the unused indexes, in order.
+def _fill_with_leftovers(recorded_index_by_job: dict[int, int], job_count: int) -> list[int]:
+    """Return each job's index in the record. Unmatched jobs get the unused indexes, in order.
 
-    If [a, b, c] was recorded and this run spawns [c, x, a], the pairs are {0: 2, 2: 0}. The result
-    is [2, 1, 0], because x gets the index of b.
+    If [a, b, c] was recorded and this run spawns [c, x, a], the matches are {0: 2, 2: 0}. The
+    result is [2, 1, 0], because x gets the index of b.
     """
-    unused_indexes = iter(sorted(set(range(job_count)) - set(pairs.values())))
-    return [pairs[index] if index in pairs else next(unused_indexes) for index in range(job_count)]
+    unused_indexes = iter(sorted(set(range(job_count)) - set(recorded_index_by_job.values())))
+    return [
+        recorded_index_by_job[index] if index in recorded_index_by_job else next(unused_indexes)
+        for index in range(job_count)
+    ]

@@ -12,10 +12,10 @@ from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.operations.children import Children, decode_ids
 from raftq.app.durable.operations.runner import OperationRunner, value_or_raise
 from raftq.app.durable.operations.spawn_drafts import (
-    EMPTY_SPAWN,
-    DraftedSpawn,
+    NOTHING_TO_ENQUEUE,
+    BuiltSpawn,
     MakePlan,
-    draft_spawn,
+    build_spawn,
 )
 from raftq.app.durable.operations.spawn_matcher import (
     NO_ID,
@@ -25,6 +25,7 @@ from raftq.app.durable.operations.spawn_matcher import (
 )
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
+from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation, Outcome
 from raftq.app.durable.run.state import RunState
@@ -60,93 +61,117 @@ class Spawns:
     async def spawn(
         self, driver: StepDriver, name: str, work: object, *, make_plan: MakePlan
     ) -> Any:
-        """Start work as a step, and return its job or jobs with the ids of the first run.
+        """Enqueue child tasks as a step, and return their job, or a list of jobs for a group.
+
+        A replay enqueues nothing, and returns jobs with the ids that the first run has recorded.
 
         Args:
             work: A call of a task, a workflow or a group.
-            make_plan: Builds the tasks to enqueue for `work`.
+            make_plan: Builds the child tasks for `work`, without enqueuing them.
         """
         _raise_unless_enqueueable(name, work)
         name = self._attempt.checked_name(name)
         is_group = isinstance(work, Group)
         record, _failed_tries = self._cursor.match_call(name)
-        if record is None or not record.is_completed:  # The children have yet to be enqueued.
-            drafted = draft_spawn(name, work, make_plan)
-            jobs = await self._spawn_drafted(driver, name, drafted, is_group=is_group)
-        elif (match := match_unchanged(work, record.note)) is not None:  # The usual replay.
-            jobs = await self._replay_matched(driver, name, match, is_group=is_group)
-        else:  # The children may have changed, so build their tasks to compare them in detail.
-            drafted = self._matcher.draft_as_recorded(name, work, make_plan, record.note)
-            jobs = await self._spawn_drafted(driver, name, drafted, is_group=is_group)
+        recorded_note = record.note if record is not None and record.is_completed else None
+        # Building the child tasks is costly, so a replay skips it if they are unchanged.
+        match = None if recorded_note is None else match_unchanged(work, recorded_note)
+        if match is not None:
+            jobs = await self._replay_unchanged_jobs(driver, name, match, is_group=is_group)
+        else:
+            spawn = self._build_child_tasks(name, work, make_plan, recorded_note)
+            jobs = await self._enqueue_or_replay_jobs(driver, name, spawn, is_group=is_group)
         return jobs if is_group else jobs[0]
 
-    async def _spawn_drafted(
-        self, driver: StepDriver, name: str, spawn: DraftedSpawn, *, is_group: bool
+    def _build_child_tasks(
+        self, name: str, work: object, make_plan: MakePlan, recorded_note: Note | None
+    ) -> BuiltSpawn:
+        """Build a spawn's tasks, either to enqueue them or to compare them with its record.
+
+        Args:
+            recorded_note: The note of the spawn's record, or None if no run has enqueued the tasks.
+        """
+        if recorded_note is None:
+            return build_spawn(name, work, make_plan)
+        return self._matcher.build_for_comparison(name, work, make_plan, recorded_note)
+
+    async def _enqueue_or_replay_jobs(
+        self, driver: StepDriver, name: str, spawn: BuiltSpawn, *, is_group: bool
     ) -> list[Job[Any]]:
-        """Enqueue a spawn's tasks unless an earlier run has, and return jobs with the real ids."""
-        step = value_or_raise(await self._replay_or_enqueue(driver, name, spawn))
-        # The recorded ids are the real ones. A replay may list the same jobs in another order.
-        recorded_ids = self._decode_ids_or_raise(step, is_group=is_group)
-        indexes = self._matcher.match_drafted(step, spawn, len(recorded_ids), is_group=is_group)
-        jobs = self._jobs_with_ids(spawn.jobs, [recorded_ids[index] for index in indexes])
-        self._children.add_spawned(name, step.value)
+        """Enqueue a spawn's tasks unless an earlier run has, and return jobs with the recorded ids.
+
+        If the jobs differ from those of the earlier run, the matcher reports a divergence.
+        """
+        spawn_record = value_or_raise(await self._replay_or_enqueue(driver, name, spawn))
+        recorded_ids = self._decode_ids_or_raise(spawn_record, is_group=is_group)
+        # A replay may list the same jobs in another order, and each job must get its own ids.
+        recorded_indexes = self._matcher.match_drafted(
+            spawn_record, spawn.encodings, len(recorded_ids), is_group=is_group
+        )
+        ids_by_job = [recorded_ids[index] for index in recorded_indexes]
+        jobs = self._jobs_with_ids(spawn.jobs, ids_by_job)
+        self._children.add_spawned(name, spawn_record.value)
         return jobs
 
-    async def _replay_matched(
+    async def _replay_unchanged_jobs(
         self, driver: StepDriver, name: str, match: SpawnMatch, *, is_group: bool
     ) -> list[Job[Any]]:
         """Return the jobs that an earlier run has enqueued, in the order that this run lists."""
-        # The spawn has a record to replay, so there is nothing to enqueue.
-        step = value_or_raise(await self._replay_or_enqueue(driver, name, EMPTY_SPAWN))
-        recorded_ids = self._decode_ids_or_raise(step, is_group=is_group)
-        reordered_ids = [recorded_ids[index] for index in match.recorded_indexes]
-        jobs = self._jobs_with_ids(match.templates, reordered_ids)
-        self._children.add_spawned(name, step.value)
+        # The spawn is known to have a record, so this only replays it.
+        spawn_record = value_or_raise(
+            await self._replay_or_enqueue(driver, name, NOTHING_TO_ENQUEUE)
+        )
+        recorded_ids = self._decode_ids_or_raise(spawn_record, is_group=is_group)
+        ids_by_job = [recorded_ids[index] for index in match.recorded_indexes]
+        jobs = self._jobs_with_ids(match.placeholder_jobs, ids_by_job)
+        self._children.add_spawned(name, spawn_record.value)
         return jobs
 
     def _replay_or_enqueue(
-        self, driver: StepDriver, name: str, spawn: DraftedSpawn
+        self, driver: StepDriver, name: str, spawn: BuiltSpawn
     ) -> Awaitable[Outcome]:
         """Replay the record of the step `name`, or enqueue the spawn's tasks if it has none."""
         enqueue = partial(self._enqueue_and_record, driver, spawn)
         return self._runner.replay_or_perform(driver, name, _KINDS, spawn.note(), perform=enqueue)
 
     async def _enqueue_and_record(
-        self, driver: StepDriver, spawn: DraftedSpawn, step: DurableOperation
+        self, driver: StepDriver, spawn: BuiltSpawn, step: DurableOperation
     ) -> RecordedStep:
         """Enqueue a spawn's tasks, and record their ids as the value of its step."""
         step.is_running = True  # The task must not be suspended while this is under way.
         # The request that records a step's value also enqueues its follow-ups, atomically.
-        step.follow_ups += [(draft.queue, draft._new_task) for draft in spawn.plan.drafts]
+        step.follow_ups += [(task.queue, task._new_task) for task in spawn.unsent_tasks]
         ids_by_job = [_ids_to_record(job) for job in spawn.jobs]
         return await self._recorder.record_value(driver, step, msgspec.msgpack.encode(ids_by_job))
 
-    def _decode_ids_or_raise(self, step: RecordedStep, *, is_group: bool) -> list[list[UUID]]:
-        """Return the task ids of each recorded job, or raise if the step recorded other work."""
+    def _decode_ids_or_raise(self, record: RecordedStep, *, is_group: bool) -> list[list[UUID]]:
+        """Return the task ids of each recorded job, or raise if the record is for other work."""
         try:
-            ids_by_job = decode_ids(step.value)
+            ids_by_job = decode_ids(record.value)
         except msgspec.DecodeError:  # For example, the value is that of an ordinary step.
             ids_by_job = None
         # Anything but a group has exactly one job.
         if ids_by_job is not None and (is_group or len(ids_by_job) == 1):
             return ids_by_job
-        problem = f"step {step.name!r} was recorded for other work"
+        problem = f"step {record.name!r} was recorded for other work"
         raise self._state.mismatch_error(problem, "give it a new name")
 
     def _jobs_with_ids(
-        self, templates: Sequence[Job[Any]], ids_by_job: Sequence[list[UUID]]
+        self, placeholder_jobs: Sequence[Job[Any]], ids_by_job: Sequence[list[UUID]]
     ) -> list[Job[Any]]:
-        """Return a job for each list of recorded ids, with the result type of its template.
+        """Return the jobs of a spawn: copies of the placeholder jobs, with the recorded ids.
 
-        Each list has the job's own id, followed by those of its workflow's tasks, if any.
+        Args:
+            placeholder_jobs: Jobs that have the right result types, but may have other ids.
+            ids_by_job: Each job's own id, followed by those of its workflow's tasks, if any.
         """
         # If an earlier run spawned three jobs and this one spawns two, all three are returned. The
-        # extra one gets the result type of the last template, or none if there is no template.
-        extra_template = templates[-1] if templates else self._attempt.app.job(NO_ID)
-        padded_templates = chain(templates, repeat(extra_template))
+        # extra job gets the result type of the last placeholder, or no type if there is none.
+        extra_job = placeholder_jobs[-1] if placeholder_jobs else self._attempt.app.job(NO_ID)
+        padded_jobs = chain(placeholder_jobs, repeat(extra_job))
         return [
-            template._with_id(ids[0], flow_ids=ids[1:])
-            for ids, template in zip(ids_by_job, padded_templates, strict=False)
+            job._with_id(ids[0], flow_ids=ids[1:])
+            for ids, job in zip(ids_by_job, padded_jobs, strict=False)
         ]
 
 

@@ -1,16 +1,12 @@
 """Digests of the jobs that a spawn starts, and the pairing of jobs with recorded digests.
 
-An *outline* is the encoded name, queue, keys and arguments of one child task. A job has one for
-each task of its workflow, in two forms:
+A job is a single child task, or a workflow of several. It is compared through its *encoded calls*:
+the name, queue, keys and arguments of each of its tasks. `JobEncodings` has the two ways in which
+they are encoded.
 
-- `jobs_with_defaults` includes what a task's declaration adds, such as its queue or a default
-  argument. It has short task names, such as "ship".
-- `jobs_as_written` omits that, so it survives a changed declaration. It has full task names, such
-  as "shop.ship".
-
-Each form has two digests: one of the exact bytes, and one that ignores the order inside arguments,
-because a set is encoded as a list whose order differs between processes. `make_note` stores them
-in a note, and `RecordedJobs` reads them.
+Each encoding of a job has two digests. The exact digest covers every byte. The order-independent
+digest ignores the order inside arguments, because a set is encoded as a list whose order differs
+between processes. `make_note` stores the digests in a note, and `RecordedJobs` reads them.
 """
 
 from collections import defaultdict, deque
@@ -23,15 +19,13 @@ from msgspec import Raw
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.records.step_digests import DIGEST_BYTES, digest
 
-JobOutlines: TypeAlias = Sequence[Sequence[Raw]]
-"""For each job of a spawn, the outlines of its tasks."""
-JobPairs: TypeAlias = dict[int, int]
-"""Maps the index of a job in this run to its index in the record."""
+EncodedJob: TypeAlias = Sequence[Raw]
+"""The encoded call of each task in a job. A call has a task's name, queue, keys and arguments."""
+_DecodedCall: TypeAlias = tuple[str, str, Any, list[Any]]
 _SHORT_DIGEST_BYTES: Final = 5
 """The size of a digest of a job as written. The note of the largest group then has 28 kB."""
-_DecodedOutline: TypeAlias = tuple[str, str, Any, list[Any]]
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_outline: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]]).decode
+_decode_call: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]]).decode
 
 
 class TaskName(NamedTuple):
@@ -45,41 +39,68 @@ class TaskName(NamedTuple):
         return f"{self.module}.{self.short_name}"
 
 
-def task_names(outlines: Iterable[Raw]) -> tuple[str, ...]:
-    """Return the task name in each outline, which is its first field."""
-    return tuple(_decode_outline(outline)[0] for outline in outlines)
+class JobEncodings(NamedTuple):
+    """The jobs of one spawn, encoded in two ways. Both lists have the same jobs in one order."""
+
+    as_enqueued: Sequence[EncodedJob]
+    """With what `@app.task(…)` adds, such as a queue, and with short task names, such as "ship"."""
+    as_written: Sequence[EncodedJob]
+    """With only what the call specifies, and with full task names, such as "shop.ship"."""
+
+    @property
+    def job_count(self) -> int:
+        return len(self.as_enqueued)
+
+    def limited_to(self, job_count: int) -> JobEncodings:
+        """Return the encodings of only the first `job_count` jobs."""
+        return JobEncodings(self.as_enqueued[:job_count], self.as_written[:job_count])
 
 
-def make_note(
-    jobs_with_defaults: JobOutlines, jobs_as_written: JobOutlines, full_task_names: list[str] | None
-) -> Note:
+def task_names(encoded_calls: Iterable[Raw]) -> tuple[str, ...]:
+    """Return the task name in each encoded call, which is its first field."""
+    return tuple(_decode_call(call)[0] for call in encoded_calls)
+
+
+def make_note(jobs: JobEncodings, full_task_names: list[str] | None) -> Note:
     """Return the note by which a replay recognizes a spawn's jobs. `RecordedJobs` reads it."""
-    digests_with_defaults = [
-        _exact_digest(job) + _digest_ignoring_order(job) for job in jobs_with_defaults
-    ]
-    digest_of_all_jobs = _exact_digest(jobs_with_defaults)
-    digests_as_written = of_calls(jobs_as_written)
     return Note(
-        children=digests_with_defaults,
-        all_children=digest_of_all_jobs,
-        child_calls=digests_as_written,
+        # One entry for each job lets a replay find the jobs in any order.
+        children=[_pack_digests(job, DIGEST_BYTES) for job in jobs.as_enqueued],
+        # One digest of the whole list confirms quickly that nothing has changed.
+        all_children=_exact_digest(jobs.as_enqueued),
+        # These digests still match if a deployment gives a child task another default queue.
+        child_calls=of_calls(jobs.as_written),
+        # The names let a replay recognize a child task that has moved to another module.
         child_tasks=full_task_names,
     )
 
 
-def of_calls(jobs_as_written: JobOutlines) -> bytes:
-    """Return two digests of each job, all concatenated, and shortened to fit into a note."""
-    return b"".join(
-        _exact_digest(job)[:_SHORT_DIGEST_BYTES] + _digest_ignoring_order(job)[:_SHORT_DIGEST_BYTES]
-        for job in jobs_as_written
-    )
+def of_calls(jobs: Sequence[EncodedJob]) -> bytes:
+    """Return the value of `Note.child_calls`: the digests of all jobs, shortened to save space."""
+    return b"".join(_pack_digests(job, _SHORT_DIGEST_BYTES) for job in jobs)
+
+
+def _pack_digests(job: EncodedJob, digest_size: int) -> bytes:
+    """Return a job's exact digest followed by its order-independent one, as a note stores them.
+
+    Only the second one matches in a replay if an argument is a set, whose order can differ.
+    """
+    return _exact_digest(job)[:digest_size] + _order_independent_digest(job)[:digest_size]
 
 
 class _JobDigests(NamedTuple):
-    """The recorded digests of one form of a spawn's jobs. Each list has one for each job."""
+    """The recorded digests of a spawn's jobs. Each list has one digest for each job."""
 
     exact: list[bytes]
-    ignoring_order: list[bytes]
+    order_independent: list[bytes]
+
+
+def _unpack_digests(packed_jobs: Sequence[bytes], digest_size: int) -> _JobDigests:
+    """Split each job's stored bytes into its exact digest and its order-independent digest."""
+    return _JobDigests(
+        exact=[packed[:digest_size] for packed in packed_jobs],
+        order_independent=[packed[digest_size:] for packed in packed_jobs],
+    )
 
 
 class RecordedJobs:
@@ -90,17 +111,18 @@ class RecordedJobs:
 
     @property
     def has_digests(self) -> bool:
+        """Whether the note has digests of jobs, which only the note of a spawn can have."""
         return self._note.children is not None
 
     @property
     def has_digests_as_written(self) -> bool:
-        """Whether the digests survive a changed task declaration, unlike an older worker's."""
+        """Whether the note has digests that omit the tasks' defaults. Older workers store none."""
         return self._note.child_calls != b""
 
     @property
     def count(self) -> int:
-        """The number of jobs that have digests."""
-        return len(self._note.children or ())
+        """The number of recorded jobs."""
+        return len(self.packed_digests_as_enqueued)
 
     @property
     def digest_of_all_jobs(self) -> bytes:
@@ -112,41 +134,40 @@ class RecordedJobs:
         """The names of the tasks, or None if they were too long or an older worker omitted them."""
         return self._note.child_tasks
 
-    def digests_with_defaults(self) -> _JobDigests:
-        concatenated_digests = b"".join(self._note.children or ())
-        return _separate_digests(concatenated_digests, DIGEST_BYTES)
+    @property
+    def packed_digests_as_enqueued(self) -> Sequence[bytes]:
+        """For each job, the stored digests that cover its tasks' defaults, such as the queue."""
+        return self._note.children or ()
+
+    @property
+    def packed_digests_as_written(self) -> Sequence[bytes]:
+        """For each job, the stored digests that cover only what its calls have specified."""
+        all_digests = self._note.child_calls
+        size_per_job = 2 * _SHORT_DIGEST_BYTES  # A job has an exact and an order-independent one.
+        starts = range(0, len(all_digests), size_per_job)
+        return [all_digests[start : start + size_per_job] for start in starts]
+
+    def digests_as_enqueued(self) -> _JobDigests:
+        """Return the jobs' digests that cover their tasks' defaults, such as the queue."""
+        return _unpack_digests(self.packed_digests_as_enqueued, DIGEST_BYTES)
 
     def digests_as_written(self) -> _JobDigests:
-        return _separate_digests(self._note.child_calls, _SHORT_DIGEST_BYTES)
-
-    def fingerprints(self) -> set[bytes]:
-        """Return a fingerprint of each job in each form: its two digests, concatenated."""
-        fingerprints_with_defaults = self._note.children or ()
-        fingerprints_as_written = _split(self._note.child_calls, 2 * _SHORT_DIGEST_BYTES)
-        return {*fingerprints_with_defaults, *fingerprints_as_written}
+        """Return the jobs' digests that cover only what their calls have specified."""
+        return _unpack_digests(self.packed_digests_as_written, _SHORT_DIGEST_BYTES)
 
 
 def of_any_job(note: Note) -> set[bytes]:
-    """Return the fingerprints of a spawn's jobs. Two spawns share a job if their sets overlap."""
-    return RecordedJobs(note).fingerprints()
+    """Return the stored digests of a spawn's jobs. Two spawns share a job if their sets overlap."""
+    recorded = RecordedJobs(note)
+    return {*recorded.packed_digests_as_enqueued, *recorded.packed_digests_as_written}
 
 
-def _separate_digests(concatenated_digests: bytes, digest_bytes: int) -> _JobDigests:
-    """Separate a sequence of digests in which the two kinds alternate."""
-    digests = _split(concatenated_digests, digest_bytes)
-    return _JobDigests(exact=digests[0::2], ignoring_order=digests[1::2])
-
-
-def _split(data: bytes, part_bytes: int) -> list[bytes]:
-    return [data[start : start + part_bytes] for start in range(0, len(data), part_bytes)]
-
-
-def _exact_digest(outlines: Sequence[Raw] | JobOutlines) -> bytes:
+def _exact_digest(job_or_jobs: EncodedJob | Sequence[EncodedJob]) -> bytes:
     """Return the digest of the exact bytes of one job, or of a list of jobs."""
-    return digest(_encode(outlines))
+    return digest(_encode(job_or_jobs))
 
 
-def _digest_ignoring_order(job: Sequence[Raw]) -> bytes:
+def _order_independent_digest(job: EncodedJob) -> bytes:
     """Return a digest of a job that ignores the order of the items inside each argument.
 
     The set {"a", "b"} may be encoded as ["a", "b"] in one process, and as ["b", "a"] in another.
@@ -154,16 +175,16 @@ def _digest_ignoring_order(job: Sequence[Raw]) -> bytes:
     return digest(_encode(_decode_with_sorted_collections(job)))
 
 
-def _decode_with_sorted_collections(job: Sequence[Raw]) -> list[_DecodedOutline]:
-    """Decode the outline of each task of a job, and sort the collections in its arguments."""
-    decoded_outlines: list[_DecodedOutline] = []
-    for task_name, queue, keys, arguments in map(_decode_outline, job):
+def _decode_with_sorted_collections(job: EncodedJob) -> list[_DecodedCall]:
+    """Decode the call of each task in a job, and sort the collections inside its arguments."""
+    calls: list[_DecodedCall] = []
+    for task_name, queue, keys, arguments in map(_decode_call, job):
         sorted_arguments = [
             (index_or_keyword, _reencode_sorted_if_possible(value))
             for index_or_keyword, value in arguments
         ]
-        decoded_outlines.append((task_name, queue, keys, sorted_arguments))
-    return decoded_outlines
+        calls.append((task_name, queue, keys, sorted_arguments))
+    return calls
 
 
 def _reencode_sorted_if_possible(argument: Raw) -> bytes:
@@ -187,76 +208,87 @@ def _encode_sorted(value: object) -> bytes:
 class _Comparison(NamedTuple):
     """One way to compare this run's jobs with the recorded ones."""
 
-    jobs: JobOutlines
-    digest_of: Callable[[Sequence[Raw]], bytes]
+    jobs: Sequence[EncodedJob]
+    digest_of: Callable[[EncodedJob], bytes]
     recorded_digests: list[bytes]
 
 
-def pair_jobs(jobs_with_defaults: JobOutlines, recorded: RecordedJobs) -> Sequence[int] | None:
-    """Return each job's index in the record, or None if more than their order has changed.
+def pair_jobs(jobs: Sequence[EncodedJob], recorded: RecordedJobs) -> Sequence[int] | None:
+    """Return each job's index in a spawn's record, or None if more than their order has changed.
 
     For example, the result is [1, 0] if the two jobs of a group have changed places.
+
+    Args:
+        jobs: This run's jobs as they would be enqueued, with their tasks' defaults.
     """
-    job_count = len(jobs_with_defaults)
-    is_identical = recorded.digest_of_all_jobs == _exact_digest(jobs_with_defaults)
+    job_count = len(jobs)
+    is_identical = recorded.digest_of_all_jobs == _exact_digest(jobs)
     if is_identical:
         return range(job_count)
-    digests = recorded.digests_with_defaults()
-    pairs = _pair_by_first_match(
-        _Comparison(jobs_with_defaults, _exact_digest, digests.exact),
-        _Comparison(jobs_with_defaults, _digest_ignoring_order, digests.ignoring_order),
+    recorded_digests = recorded.digests_as_enqueued()
+    recorded_index_by_job = _match_by_comparisons(
+        _Comparison(jobs, _exact_digest, recorded_digests.exact),
+        _Comparison(jobs, _order_independent_digest, recorded_digests.order_independent),
     )
-    are_all_paired = len(pairs) == job_count == recorded.count
-    return [pairs[index] for index in range(job_count)] if are_all_paired else None
+    do_all_match = len(recorded_index_by_job) == job_count == recorded.count
+    return [recorded_index_by_job[index] for index in range(job_count)] if do_all_match else None
 
 
-def pair_recognizable_jobs(
-    jobs_with_defaults: JobOutlines, jobs_as_written: JobOutlines, recorded: RecordedJobs
-) -> JobPairs:
-    """Map each job's index to its index in the record, and omit the jobs that are not in it.
+def match_jobs_partially(jobs: JobEncodings, recorded: RecordedJobs) -> dict[int, int]:
+    """Map each job's index to its index in a spawn's record. Omit jobs that match no recorded job.
 
-    Both lists describe the same jobs: with and without what `@app.task(…)` adds, such as a queue.
+    A job matches either as written in the code, or as enqueued with its task's defaults.
 
     The jobs as written are compared first. Suppose that a group has `ship(1)` on its default queue
     and `ship(1)` on the explicit queue "fast". If the default becomes "fast", only the way in which
     they are written still distinguishes them.
     """
-    as_written = recorded.digests_as_written()
-    with_defaults = recorded.digests_with_defaults()
-    return _pair_by_first_match(
-        _Comparison(jobs_as_written, _exact_digest, as_written.exact),
-        _Comparison(jobs_with_defaults, _exact_digest, with_defaults.exact),
-        _Comparison(jobs_as_written, _digest_ignoring_order, as_written.ignoring_order),
-        _Comparison(jobs_with_defaults, _digest_ignoring_order, with_defaults.ignoring_order),
+    recorded_as_written = recorded.digests_as_written()
+    recorded_as_enqueued = recorded.digests_as_enqueued()
+    return _match_by_comparisons(
+        _Comparison(jobs.as_written, _exact_digest, recorded_as_written.exact),
+        _Comparison(jobs.as_enqueued, _exact_digest, recorded_as_enqueued.exact),
+        # A job still matches if only the order inside an argument differs, as that of a set can.
+        _Comparison(
+            jobs.as_written, _order_independent_digest, recorded_as_written.order_independent
+        ),
+        _Comparison(
+            jobs.as_enqueued, _order_independent_digest, recorded_as_enqueued.order_independent
+        ),
     )
 
 
-def _pair_by_first_match(*comparisons: _Comparison) -> JobPairs:
-    """Apply the comparisons in order, each to the jobs that the earlier ones have left unpaired."""
-    pairs: JobPairs = {}
+def _match_by_comparisons(*comparisons: _Comparison) -> dict[int, int]:
+    """Map each job's index in this run to the index of the recorded job that it matches, if any.
+
+    The comparisons are applied in order, each only to the jobs that have no match yet.
+    """
+    matches: dict[int, int] = {}
     for comparison in comparisons:
         if comparison.recorded_digests:  # An older worker's record lacks some kinds of digest.
-            pairs |= _pair_remaining_jobs(comparison, earlier_pairs=pairs)
-    return pairs
+            matches |= _match_remaining_jobs(comparison, earlier_matches=matches)
+    return matches
 
 
-def _pair_remaining_jobs(comparison: _Comparison, *, earlier_pairs: JobPairs) -> JobPairs:
-    """Pair each unpaired job with the first unpaired recorded job that has the same digest.
+def _match_remaining_jobs(
+    comparison: _Comparison, *, earlier_matches: dict[int, int]
+) -> dict[int, int]:
+    """Match each unmatched job with the first unmatched recorded job that has the same digest.
 
-    The result, like `earlier_pairs`, maps a job's index in this run to its index in the record.
+    The result, like `earlier_matches`, maps a job's index in this run to its index in the record.
     """
     recorded_indexes_by_digest = _indexes_by_digest(
-        comparison.recorded_digests, excluded_indexes=set(earlier_pairs.values())
+        comparison.recorded_digests, excluded_indexes=set(earlier_matches.values())
     )
-    digest_bytes = len(comparison.recorded_digests[0])  # Recorded digests may be shortened.
-    new_pairs: JobPairs = {}
+    digest_size = len(comparison.recorded_digests[0])  # Recorded digests may be shortened.
+    new_matches: dict[int, int] = {}
     for index, job in enumerate(comparison.jobs):
-        if index in earlier_pairs:
+        if index in earlier_matches:
             continue
-        job_digest = comparison.digest_of(job)[:digest_bytes]
+        job_digest = comparison.digest_of(job)[:digest_size]
         if recorded_indexes := recorded_indexes_by_digest.get(job_digest):
-            new_pairs[index] = recorded_indexes.popleft()
-    return new_pairs
+            new_matches[index] = recorded_indexes.popleft()
+    return new_matches
 
 
 def _indexes_by_digest(
@@ -271,37 +303,54 @@ def _indexes_by_digest(
 
 
 def with_recorded_names(
-    jobs_as_written: JobOutlines, renamings: Sequence[Mapping[str, str]], recorded: RecordedJobs
-) -> JobOutlines:
-    """Return the jobs under the task names that they had when the spawn was recorded.
+    jobs: Sequence[EncodedJob], renamings: Sequence[Mapping[str, str]], recorded: RecordedJobs
+) -> list[EncodedJob]:
+    """Return a spawn's jobs under the task names that they had when the spawn was recorded.
 
     Args:
+        jobs: The jobs as written in the code, with full task names such as "mail.ship".
         renamings: Candidate maps from current task names to former ones. If "shop.ship" has moved
             to the module `mail`, the right one is {"mail.ship": "shop.ship"}.
     """
-    recorded_digests = set(recorded.digests_as_written().ignoring_order)
+    recorded_digests = set(recorded.digests_as_written().order_independent)
     no_renaming: Mapping[str, str] = {}  # A job whose tasks have not moved matches as it is.
     candidates = [no_renaming, *renamings]
-    return [_rename_to_match(job, candidates, recorded_digests) for job in jobs_as_written]
+    restored_jobs: list[EncodedJob] = []
+    for job in jobs:
+        renaming = _find_matching_renaming(job, candidates, recorded_digests)
+        restored_jobs.append(job if renaming is None else _rename_tasks(job, renaming))
+    return restored_jobs
 
 
-def _rename_to_match(
-    job: Sequence[Raw], renamings: Sequence[Mapping[str, str]], recorded_digests: set[bytes]
-) -> Sequence[Raw]:
-    """Return a job with the first renaming of its tasks that gives it a recorded digest, if any."""
-    # The recorded digests ignore the order inside arguments, so they are those of a sorted job.
-    sorted_job = _decode_with_sorted_collections(job)
+def _find_matching_renaming(
+    job: EncodedJob, renamings: Sequence[Mapping[str, str]], recorded_digests: set[bytes]
+) -> Mapping[str, str] | None:
+    """Return the first renaming of tasks under which a job matches a recorded job, if any.
+
+    Args:
+        job: The encoded calls of one task, or of all tasks in a workflow.
+        recorded_digests: The recorded jobs' digests, which were computed after sorting the
+            collections inside the arguments, and then shortened.
+    """
+    sorted_calls = _decode_with_sorted_collections(job)
     for renaming in renamings:
-        renamed_digest = _exact_digest(_encode_renamed(sorted_job, renaming))
-        if renamed_digest[:_SHORT_DIGEST_BYTES] in recorded_digests:
-            original_job = map(_decode_outline, job)
-            return _encode_renamed(original_job, renaming)
-    return job
+        renamed_calls = _with_task_names_replaced(sorted_calls, renaming)
+        if digest(_encode(renamed_calls))[:_SHORT_DIGEST_BYTES] in recorded_digests:
+            return renaming
+    return None
 
 
-def _encode_renamed(outlines: Iterable[_DecodedOutline], renaming: Mapping[str, str]) -> list[Raw]:
-    """Encode outlines, and replace each task name that is a key of `renaming` with its value."""
+def _rename_tasks(job: EncodedJob, renaming: Mapping[str, str]) -> EncodedJob:
+    """Return a copy of an encoded job, with its task names replaced according to `renaming`."""
+    renamed_calls = _with_task_names_replaced(map(_decode_call, job), renaming)
+    return [Raw(_encode(call)) for call in renamed_calls]
+
+
+def _with_task_names_replaced(
+    calls: Iterable[_DecodedCall], renaming: Mapping[str, str]
+) -> list[_DecodedCall]:
+    """Return the calls, with each task name that is a key of `renaming` replaced by its value."""
     return [
-        Raw(_encode((renaming.get(task_name, task_name), queue, keys, arguments)))
-        for task_name, queue, keys, arguments in outlines
+        (renaming.get(task_name, task_name), queue, keys, arguments)
+        for task_name, queue, keys, arguments in calls
     ]

@@ -25,7 +25,7 @@ from raftq.app.serialization.standard_types import real_class
 
 DIGEST_BYTES: Final = 8
 _encode: Final = msgspec.msgpack.Encoder().encode
-_COMPOUND_TYPES: Final = frozenset({dict, tuple, FunctionType})
+_DICT_TUPLE_AND_FUNCTION_TYPES: Final = frozenset({dict, tuple, FunctionType})
 """The types of the non-scalar arguments that `of_function` covers."""
 _ITEMS_MAX: Final = 16
 """How many items of a dict or a tuple are digested."""
@@ -61,6 +61,7 @@ def of_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes 
 
 
 def _digest_encodable(values: list[object]) -> bytes:
+    """Return the digest of some values, which have only types that MessagePack supports."""
     try:
         return digest(_encode(values))
     except UnicodeError:  # A string has a lone surrogate, which MessagePack cannot encode.
@@ -68,7 +69,7 @@ def _digest_encodable(values: list[object]) -> bytes:
 
 
 def _encodable_scalar_or_none(value: object) -> object:
-    """Return the form in which a scalar is digested. Other values give None, so count as equal."""
+    """Return the form in which a scalar is digested, or None for anything but a scalar."""
     kind = type(value)
     if kind is str or kind is bytes:
         return [value]  # The list distinguishes the string "1.5" from `str(1.5)` below.
@@ -85,17 +86,20 @@ def of_function(function: Any, args: Sequence[object], kwargs: Mapping[str, obje
     If `run.step("pay", charge, 100)` is renamed to "bill", the digests of its function and of its
     arguments stay equal, so the task can be stopped before it charges twice. Two different steps
     may look equal too, which errs on the safe side.
+
+    The digest covers the function's name, and the inputs that `of_arguments` ignores: certain
+    arguments, those that `partial` has bound, and a local function's defaults and closure.
     """
     is_decorated = hasattr(function, "__wrapped__")
     if is_decorated:
         function = inspect.unwrap(function)
     inner_function, partial_arguments = _unwrap_partials(function)
     inputs = [
-        *_arguments_omitted_from_argument_digest(args, kwargs),
+        *_arguments_for_function_digest(args, kwargs),
         *partial_arguments,
         *_defaults_and_captured_values(inner_function),
     ]
-    inputs_digest = _digest_stable_parts(inputs) if inputs else b""
+    inputs_digest = _digest_function_inputs(inputs) if inputs else b""
     return crc32(_name_of(inner_function).encode() + inputs_digest)
 
 
@@ -114,16 +118,20 @@ def _unwrap_partials(function: Any) -> _UnwrappedPartial:
     return _UnwrappedPartial(function, arguments)
 
 
-def _arguments_omitted_from_argument_digest(
+def _arguments_for_function_digest(
     args: Sequence[object], kwargs: Mapping[str, object]
 ) -> list[object]:
-    """Return the arguments that help to identify a step, but that its argument digest omits."""
+    """Return the arguments of a step that are included in the digest of its function.
+
+    A renamed step is recognized by two digests: `of_arguments` and `of_function`. The second one
+    includes arguments that the first one ignores, so that different work rarely looks equal.
+    """
     arguments = [*args, *map(kwargs.get, sorted(kwargs))]
     is_in_except_block = sys.exception() is not None
-    if is_in_except_block:  # A step that is called there has no argument digest at all.
-        return arguments
-    # The argument digest covers only scalars. This adds the dicts, tuples and functions.
-    return [argument for argument in arguments if type(argument) in _COMPOUND_TYPES]
+    if is_in_except_block:
+        return arguments  # `of_arguments` ignores them all there, because one may be a traceback.
+    # Elsewhere, `of_arguments` covers the scalars, and ignores dicts, tuples and functions.
+    return [argument for argument in arguments if type(argument) in _DICT_TUPLE_AND_FUNCTION_TYPES]
 
 
 def _defaults_and_captured_values(function: object) -> list[object]:
@@ -138,14 +146,22 @@ def _defaults_and_captured_values(function: object) -> list[object]:
     return [*(function.__defaults__ or ()), *captured]
 
 
-def _digest_stable_parts(values: list[object]) -> bytes:
-    """Return a digest of the scalars in some values, as far as a replay has the same ones."""
-    parts = [part for value in values for part in _stable_parts(value)]
-    return _digest_encodable([_encodable_scalar_or_none(part) for part in parts])
+def _digest_function_inputs(inputs: list[object]) -> bytes:
+    """Return a digest of the scalars that a step's function receives, even in a dict or a tuple.
+
+    For example, [{"id": 7}, connection] is flattened to [7, connection]. The connection is not a
+    scalar and may differ in a replay, so it is digested as None.
+    """
+    flattened_inputs = [part for value in inputs for part in _flatten_for_digest(value)]
+    return _digest_encodable([_encodable_scalar_or_none(part) for part in flattened_inputs])
 
 
-def _stable_parts(value: Any) -> Iterable[object]:
-    """Return the parts of a value that are digested, which must be equal in a replay."""
+def _flatten_for_digest(value: Any) -> Iterable[object]:
+    """Return what represents an input of a step's function in a digest.
+
+    A function is represented by its name, and a dict or a tuple by its first values. A string of
+    several lines is omitted. Anything else represents itself.
+    """
     kind = type(cast(object, value))
     if kind is FunctionType:
         return [_name_of(value)]
