@@ -51,51 +51,82 @@ class AddedSignals:
     # ------------------------------------------------------------ finding the record
 
     def adopt_recorded_name(self, name: str, signals: Sequence[str]) -> str:
-        """Return the name under which other code has recorded this wait, or else `name`.
+        """Return the name under which other code has recorded an unnamed wait, or else `name`.
 
-        Old code waited for "a", and recorded "signal:a". New code waits for "a" or "b", so `name`
-        is "signal:a|b", and this returns "signal:a".
+        Old code waited for "a", and recorded "signal:a". New code waits for "a" or "b", so its
+        generated `name` is "signal:a|b", and this returns "signal:a". The replay can diverge here
+        if the recorded wait has received a signal that this code no longer accepts.
         """
-        record = self._find_due_record_or_diverge(name, signals)
+        if self._attempt.is_in_task_function:
+            record = self._match_next_record_of_function_or_diverge(name, signals)
+        else:
+            record = self._match_next_records_of_subtasks(name, signals)
         if record is None:
             return name
-        if not self._cursor.has_record_to_replay(name):  # Otherwise a later wait needs the name.
-            # Use the name up, so that a repeat of this wait is "#2" in old and new code.
-            self._calls.reserve_name(name)
+        self._skip_generated_name(name)
         return record.name
 
-    def _find_due_record_or_diverge(self, name: str, signals: Sequence[str]) -> StepRecord | None:
-        """Return the record that code with more or fewer signals has made for this wait, if any.
+    def _skip_generated_name(self, name: str) -> None:
+        """Reserve the generated name of a wait that uses the name of its old record instead.
 
-        Only the records that the replay may call next, which are *due*, can match. So a wait keeps
-        its place in a race.
+        The next wait for the same signals then gets the suffix "#2", as it would in a new task. But
+        if `name` has a record, then that record belongs to a later wait, which needs the name.
         """
-        is_from_subtask = not self._attempt.is_in_task_function
-        for record in self._cursor.due_records(is_from_subtask=is_from_subtask):
-            if record.name == name or self._has_own_record_from_older_code(name, before=record):
-                return None  # The wait was recorded under its own name.
-            if not record.is_completed or _is_ambiguous_timeout(record):
-                continue
-            if _is_same_wait_with_other_signals(record.step, signals):
-                return record
-            if not is_from_subtask:
-                # The task's function has only this one due record. Diverge now if necessary, or the
-                # wait might take a record of `name` that belongs to a later wait.
-                self._diverge_if_ended_by_removed_signal(record.step, signals)
+        is_needed_by_later_wait = self._cursor.has_record_to_replay(name)
+        if not is_needed_by_later_wait:
+            self._calls.reserve_name(name)
+
+    def _match_next_record_of_function_or_diverge(
+        self, name: str, signals: Sequence[str]
+    ) -> StepRecord | None:
+        """Return the next record of the task's function, if it is this wait with other signals.
+
+        For example, the wait `name` is "signal:a|b", and the next record is "signal:a". Return None
+        if the wait should keep `name`. Diverge if the record has a signal that this code removed.
+        """
+        record = next(self._cursor.due_records(is_from_subtask=False), None)
+        if record is None or self._should_use_own_record(name, candidate=record):
+            return None
+        if not _can_be_matched_by_signals(record):
+            return None
+        if _is_same_wait_with_other_signals(record.step, signals):
+            return record
+        # Diverge now, or the wait might take a record of `name` that belongs to a later wait.
+        self._diverge_if_ended_by_removed_signal(record.step, signals)
         return None
 
-    def _has_own_record_from_older_code(self, name: str, *, before: StepRecord) -> bool:
-        """Return whether the wait `name` must take a record of older code, instead of `before`.
+    def _match_next_records_of_subtasks(
+        self, name: str, signals: Sequence[str]
+    ) -> StepRecord | None:
+        """Return the record that code with more or fewer signals has made for a subtask's wait.
 
-        Version 1 recorded "signal:a", and version 2 later recorded "signal:a|b". A wait for "a"
-        must then take the first record, although the second would fit too.
+        For example, the wait `name` is "signal:a|b", and the record is "signal:a". The candidates
+        are the records whose calls subtasks could be repeating at this point of the replay. Return
+        None if the wait should keep `name`.
         """
-        if not _is_generated_name(before.name):
-            return False  # `before` is not an unnamed signal wait, so the two do not compete.
+        for record in self._cursor.due_records(is_from_subtask=True):
+            if self._should_use_own_record(name, candidate=record):
+                return None
+            is_comparable = _can_be_matched_by_signals(record)
+            if is_comparable and _is_same_wait_with_other_signals(record.step, signals):
+                return record
+        return None
+
+    def _should_use_own_record(self, name: str, *, candidate: StepRecord) -> bool:
+        """Return whether an unnamed signal wait should replay a record with its generated `name`.
+
+        That is so if `candidate`, which the replay expects next, has that name. It is also so if
+        older code has recorded that name before `candidate`. For example, version 1 recorded
+        "signal:a", and then version 2 recorded "signal:a|b". A wait for "a" takes the first record.
+        """
+        if candidate.name == name:
+            return True
+        if not _is_generated_name(candidate.name):
+            return False  # The candidate is no unnamed signal wait, so it cannot match anyway.
         if not self._cursor.has_record_to_replay(name):
             return False  # Any record of `name` has already been replayed.
         return any(
-            record.name == name and record.position < before.position
+            record.name == name and record.position < candidate.position
             for record in self._records.from_older_code
         )
 
@@ -106,7 +137,7 @@ class AddedSignals:
         wait received "a" or timed out, this one uses its record. After "b", the replay diverges.
         """
         for result in self._unused_results_oldest_first():
-            if _has_outcome_that_fits(result, signals):
+            if _could_be_record_of_wait_for(result, signals):
                 return result.name
             self._diverge_if_ended_by_removed_signal(result, signals)
         return None
@@ -120,14 +151,14 @@ class AddedSignals:
     def annotate_new_wait(self, note: Note, item: WaitItem) -> None:
         """Store in a new wait's note what changed code will need to recognize its record."""
         signals = set(item.signals)
-        is_run_first = item.is_first
-        if is_run_first:
-            note.signals = item.signals  # Even an empty list shows later that a signal was added.
-        elif signals != _signals_in_name(item.name):
-            note.signals = item.signals  # A name such as "approval" does not list them.
-        elif signals:
-            # The name lists them, as in "signal:a|b". Changed code generates another name, and then
-            # searches by signals, so it could confuse this wait with another one for "a" or "b".
+        is_race = item.is_first  # The wait is a `run.first`.
+        name_lists_signals = signals == _signals_in_name(item.name)  # As "signal:a|b" does.
+        if is_race or not name_lists_signals:
+            # Later code compares its signals with this list, even if a race has none yet.
+            note.signals = item.signals
+        elif len(signals) > 0:
+            # Code with other signals generates another name, so it finds this record by its signals
+            # alone. It could then confuse two concurrent waits for the same signal.
             note.has_competing_wait = self._has_open_wait_for_any(signals)
 
     def _has_open_wait_for_any(self, signals: set[str]) -> bool:
@@ -155,7 +186,7 @@ class AddedSignals:
         if step.signal in signals:
             return
         if self._attempt.is_strict and self._records.must_match(step):
-            # Newer code may accept this signal, so the end of the run can leave the task to it.
+            # With this, the end of the run can requeue the task for newer code with that signal.
             self._state.unknown_signal = step.signal
             self._state.raise_or_warn_divergence(
                 f"step {step.name!r} has received the other signal {step.signal!r}"
@@ -169,7 +200,8 @@ class AddedSignals:
         """
         if not _is_timeout(record):
             return
-        is_other_wait = not _can_time_out_like(item, record) or _shares_no_signal(item, record)
+        is_timeout_possible = _could_end_with_timeout(item, record)
+        is_other_wait = not is_timeout_possible or _shares_no_signal(item, record)
         if is_other_wait and self._patches.is_from_other_code(record):
             self._state.raise_or_warn_divergence(
                 f"step {record.name!r} has the timeout of another wait"
@@ -184,7 +216,7 @@ class AddedSignals:
         accepts "b", and "b" arrived first, the cluster records "b" instead.
         """
         if self._may_have_acted_on(record):
-            return
+            return  # Every replay must see an outcome that the task has acted on.
         added_signals = _added_signals(record, signals)
         has_added_signal_arrived = bool(self._records.signal_arrivals(added_signals))
         can_nodes_rerecord = self._attempt.nodes_combine_waits  # One release added both features.
@@ -218,16 +250,20 @@ def _is_timeout(record: StepRecord) -> bool:
     return record.is_completed and record.step.kind is StepKind.TIMEOUT
 
 
-def _is_ambiguous_timeout(record: StepRecord) -> bool:
-    """Return whether a timeout could belong to either of two open waits for the same signal.
+def _can_be_matched_by_signals(record: StepRecord) -> bool:
+    """Return whether a wait with another generated name may take this record by its signals.
 
-    The second wait timed out, but the current call may be the first. A received signal is never
-    ambiguous, because it goes to the first wait.
+    Suppose that two concurrent waits were open for "a", and the second one timed out. After a
+    deployment, the first one could mistake that timeout for its own. A received signal is safe to
+    match, because the cluster always gives a signal to the first wait.
     """
-    return record.note.has_competing_wait and _is_timeout(record)
+    if not record.is_completed:
+        return False  # The operation was cancelled or failed, so it has no signal or timeout.
+    is_timeout_of_second_wait = record.note.has_competing_wait and _is_timeout(record)
+    return not is_timeout_of_second_wait
 
 
-def _can_time_out_like(item: WaitItem, timeout_record: StepRecord) -> bool:
+def _could_end_with_timeout(item: WaitItem, timeout_record: StepRecord) -> bool:
     """Return whether the wait `item` could end with this recorded timeout."""
     if timeout_record.step.is_cancel_request:
         return True  # A graceful cancellation is stored as a timeout, and can end any wait.
@@ -242,13 +278,17 @@ def _shares_no_signal(item: WaitItem, record: StepRecord) -> bool:
     return len(recorded_signals) > 0 and recorded_signals.isdisjoint(item.signals)
 
 
-def _has_outcome_that_fits(step: RecordedStep, signals: Sequence[str]) -> bool:
-    """Return whether an unnamed wait for `signals` could have ended as this recorded one did."""
+def _could_be_record_of_wait_for(step: RecordedStep, signals: Sequence[str]) -> bool:
+    """Return whether an unnamed wait for `signals` can replay the record of another unnamed wait.
+
+    A wait for "a" can replay the record "signal:a|b" if that has received "a" or has timed out. It
+    cannot replay the timeout of "signal:c", which is an unrelated wait.
+    """
     if not _is_generated_name(step.name):
         return False  # It is not the record of an unnamed signal wait.
     if step.kind is StepKind.TIMEOUT:
-        # No signal was received, so only a signal that both wait for relates the two waits.
-        return not _signals_in_name(step.name).isdisjoint(signals)
+        shared_signals = _signals_in_name(step.name).intersection(signals)
+        return len(shared_signals) > 0
     return step.signal in signals
 
 
@@ -257,7 +297,8 @@ def _is_same_wait_with_other_signals(step: RecordedStep, signals: Sequence[str])
     recorded_signals, awaited_signals = _signals_in_name(step.name), set(signals)
     has_gained_signals = awaited_signals > recorded_signals
     has_lost_signals = awaited_signals < recorded_signals
-    return (has_gained_signals or has_lost_signals) and _has_outcome_that_fits(step, signals)
+    have_signals_changed = has_gained_signals or has_lost_signals
+    return have_signals_changed and _could_be_record_of_wait_for(step, signals)
 
 
 def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:
@@ -273,10 +314,9 @@ def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:
 
 def _recorded_signals(record: StepRecord) -> set[str] | None:
     """Return the signals for which a recorded wait was waiting, or None if they are unknown."""
-    if record.note.signals:
-        return set(record.note.signals)
-    if _is_generated_name(record.name):
-        return _signals_in_name(record.name)
-    if record.note.signals == []:  # It is a `run.first` that waited only for jobs.
-        return set()
-    return None  # Older releases did not store the signals of a named wait.
+    signals_in_note = record.note.signals
+    if _is_generated_name(record.name) and not signals_in_note:
+        return _signals_in_name(record.name)  # A name such as "signal:a|b" lists them instead.
+    if signals_in_note is None:
+        return None  # Older releases did not store the signals of a named wait.
+    return set(signals_in_note)

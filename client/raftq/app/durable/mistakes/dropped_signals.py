@@ -38,8 +38,8 @@ class DroppedSignals:
         Args:
             receiver: The id of the task to which the signal was sent.
             name: The name of the signal.
-            is_certain: Whether the cluster's reply shows the drop. The reply to `draft.signal`
-                never does, so that is logged only in a step that may have run before.
+            is_certain: Whether the cluster has reported that it dropped the signal. Some replies do
+                not report that. Then a drop is possible only if the step may have run before.
         """
         if is_certain or self._may_have_run_before(step):
             fields = {

@@ -15,11 +15,11 @@ _VALUES_MAX: Final = 10_000
 def watch(attempt: DurableAttempt, step: str, call: Call) -> Callable[[], None]:
     """Remember what a step's arguments contain, and return a check that warns of any change."""
     arguments = _arguments_by_label(call)
-    contents_before = {label: _contents(value) for label, value in arguments.items()}
+    contents_before = {label: _flattened_contents(value) for label, value in arguments.items()}
 
     def warn_if_changed() -> None:
         for label, value in arguments.items():
-            if not _are_same_objects(_contents(value), contents_before[label]):
+            if not _are_same_objects(_flattened_contents(value), contents_before[label]):
                 attempt.warn("step_changed_argument", step=step, argument=label, advice=_ADVICE)
 
     return warn_if_changed
@@ -41,15 +41,15 @@ def _are_same_objects(first: list[Any], second: list[Any]) -> bool:
     return list(map(id, first)) == list(map(id, second))
 
 
-def _contents(argument: object) -> list[Any]:
+def _flattened_contents(argument: object) -> list[Any]:
     """Return a flat list of an argument and all values in its containers and declared fields.
 
     Other objects, such as connections, are not searched, so they may change freely. Each
-    container's type marks the end of its items, or `[[1], []]` and `[[], [1]]` would look the same.
+    container's items are followed by its type, so that `[[1], []]` differs from `[[], [1]]`.
     """
     values: list[Any] = [argument]
     for value in values:  # The list grows during the loop.
-        if len(values) > _VALUES_MAX:  # This also ends a cycle.
+        if len(values) > _VALUES_MAX:  # This also ends the loop if a container contains itself.
             break
         value_type = type(cast(object, value))
         if issubclass(value_type, dict):

@@ -9,7 +9,7 @@ _ADVICE: Final = "every replay enqueues this again; use run.spawn, run.follow_up
 
 
 def warn_if_outside_step(attempt: DurableAttempt, state: RunState, *, has_steps: bool) -> None:
-    """Warn if a task that may be replayed enqueues outside of a step, as each replay would too."""
+    """Warn if the task enqueues a job outside of a step, because every replay would repeat that."""
     may_be_replayed = has_steps or attempt.is_strict
     is_outside_steps = attempt.current_step is None
     if may_be_replayed and is_outside_steps and not state.has_function_ended:

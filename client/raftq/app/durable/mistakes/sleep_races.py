@@ -3,9 +3,9 @@
 A sleep that overlaps a step is not yet a mistake: `gather` waits for both. The warning needs
 two of these three signs, each of which also occurs alone in correct programs:
 
-- The sleep was *overdue*: its time had passed when a step ended.
-- It has *lost* an `asyncio.wait` for the first result to a subtask that has only run steps.
-- The task has *dropped* it, by cancelling it or by returning.
+- A step has outlasted the sleep: the sleep's time had already passed when the step ended.
+- A step has won an `asyncio.wait` for the first result against the sleep.
+- The task has abandoned the sleep, by cancelling it or by returning.
 """
 
 import asyncio
@@ -35,27 +35,28 @@ class _Sleep:
     name: str
     due_at: float
     """When it should end, by `time.time`."""
-    rival_step_name: str | None = None
+    last_finished_step_name: str | None = None
     """The latest step that has ended during the sleep."""
-    was_overdue_when_step_ended: bool = False
+    has_step_outlasted_sleep: bool = False
     has_other_wait_ended: bool = False
     has_other_operation_failed: bool = False
-    has_lost_asyncio_wait: bool = False
-    """Whether it was still pending when an `asyncio.wait` returned a step's result."""
+    has_step_won_asyncio_wait: bool = False
+    """Whether the sleep was still pending when an `asyncio.wait` returned a step's result."""
 
     @property
-    def has_only_steps_as_rivals(self) -> bool:
-        """Whether a step has ended during the sleep, and no wait. Losing to a wait is correct."""
-        return self.rival_step_name is not None and not self.has_other_wait_ended
+    def have_only_steps_finished(self) -> bool:
+        """Whether a step has finished during the sleep, and no other sleep, signal wait or join."""
+        return self.last_finished_step_name is not None and not self.has_other_wait_ended
 
     @property
     def looks_like_timeout_of_step(self) -> bool:
-        """Whether the task, if it now drops the sleep, has probably meant it to limit a step."""
-        if self.has_lost_asyncio_wait:
-            return True  # The task has explicitly raced it against a step.
+        """Whether a sleep that the task has cancelled or left open was meant to limit a step."""
+        if self.has_step_won_asyncio_wait:
+            return True  # The task has explicitly raced the sleep against a step.
         if self.has_other_operation_failed:
-            return False  # `gather` may have raised, and left the sleep behind without any race.
-        return self.was_overdue_when_step_ended  # A real timer would have fired before that.
+            return False  # `gather` may have raised, and left the sleep open without any race.
+        # A sleep of 5 s that is no longer needed after a step of 60 s was probably its timeout.
+        return self.has_step_outlasted_sleep
 
 
 class SleepRaces:
@@ -68,7 +69,7 @@ class SleepRaces:
 
     @contextmanager
     def watching(self, item: WaitItem) -> Generator[None]:
-        """Track a sleep during the block, and warn if the task drops it after a race with a step.
+        """Track a sleep during the block, and warn if the task has used it as a step's timeout.
 
         For example, the task uses a sleep of 5 s as the timeout of a step. The step takes 60 s and
         still wins, because the sleep starts only after it. The task then cancels the sleep.
@@ -78,7 +79,7 @@ class SleepRaces:
         self._sleeps_by_asyncio_task[asyncio_task] = sleep
         try:
             yield  # Meanwhile, `on_outcome` and `on_race_ended` collect evidence in `sleep`.
-        except asyncio.CancelledError, Suspended:  # The sleep is dropped before it has ended.
+        except asyncio.CancelledError, Suspended:  # The sleep is abandoned before it has ended.
             if sleep.looks_like_timeout_of_step and not self._is_run_ending_early():
                 self._warn(sleep)
             raise
@@ -98,8 +99,9 @@ class SleepRaces:
     def on_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
         """Store on each open sleep how another operation has ended, as evidence of a race.
 
-        A step that ends during a sleep may have raced it. A failure or another wait's result is
-        an innocent reason to drop the sleep. `outcome` is None if the operation was interrupted.
+        A step that finishes during a sleep may have raced that sleep. But after a failure or the
+        end of another wait, the task has a valid reason to cancel the sleep. `outcome` is None if
+        the operation was interrupted, which is no evidence either way.
         """
         for sleep in list(self._sleeps_by_asyncio_task.values()):
             if isinstance(outcome, Exception):
@@ -109,25 +111,29 @@ class SleepRaces:
                 if is_result_of_wait:
                     sleep.has_other_wait_ended = True
                 elif operation.has_started:  # A replayed step never starts, and takes no time.
-                    sleep.rival_step_name = operation.name
-                    sleep.was_overdue_when_step_ended = time.time() > sleep.due_at
+                    sleep.last_finished_step_name = operation.name
+                    sleep.has_step_outlasted_sleep = time.time() > sleep.due_at
 
-    def on_race_ended(self, pending: Collection[object]) -> None:
-        """Mark the sleeps that have lost an `asyncio.wait` to a step, and warn of overdue ones.
+    def on_race_ended(self, losers: Collection[object]) -> None:
+        """After an `asyncio.wait`, warn of each sleep that has lost to a step that took longer.
 
         For example, a step of 60 s has won against a sleep of 5 s, which the user meant as its
-        timeout. `pending` are the losers: the asyncio tasks that had not finished at the first
-        result.
+        timeout. If the step was quicker, `watching` warns later, once the task cancels the sleep.
+
+        Args:
+            losers: The asyncio tasks that had not finished when `asyncio.wait` returned.
         """
         for asyncio_task, sleep in self._sleeps_by_asyncio_task.items():
-            if asyncio_task in pending and sleep.has_only_steps_as_rivals:
-                sleep.has_lost_asyncio_wait = True
-                if sleep.was_overdue_when_step_ended:
+            # If a signal or another sleep has ended too, that may have won, which is no mistake.
+            has_step_won = asyncio_task in losers and sleep.have_only_steps_finished
+            if has_step_won:
+                sleep.has_step_won_asyncio_wait = True
+                if sleep.has_step_outlasted_sleep:
                     self._warn(sleep)
 
     def _warn(self, sleep: _Sleep) -> None:
         self._attempt.warn(
-            "sleep_races_step", sleep=sleep.name, step=sleep.rival_step_name, advice=_ADVICE
+            "sleep_races_step", sleep=sleep.name, step=sleep.last_finished_step_name, advice=_ADVICE
         )
 
 

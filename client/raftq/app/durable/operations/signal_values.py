@@ -1,8 +1,8 @@
 """Decodes the signals of a task, and lets it recover from a malformed one.
 
-The wait raises `UnreadableResult`, which the task may catch. If the error escapes instead, the
-signal is marked as such. Either the sender or the task's code may be wrong, so each retry reads it
-again, and skips it only if a readable signal is there to replace it.
+The wait raises `UnreadableResult`, which the task may catch. If the error fails the attempt
+instead, that is recorded. Either the sender or the task's code may be wrong, so each retry decodes
+the signal again, and skips it only if a valid signal is there to replace it.
 """
 
 from collections.abc import Sequence
@@ -55,38 +55,45 @@ class SignalValues:
         names: Sequence[str],
         value_type: ValueType,
         *,
-        has_skipped_a_signal: bool,
+        follows_skipped_signal: bool,
     ) -> DecodedValue | None:
-        """Decode the signal that has ended a wait for `names`. Return None to skip a malformed one.
+        """Decode the signal in a wait's record. If it is malformed, return None or raise.
 
-        Suppose that the task expects an int, and is sent "x". The wait raises `UnreadableResult`,
-        and the attempt fails. Once someone has sent 5 as well, a retry skips the "x".
+        Suppose that the task expects an int, and is sent "x". This raises `UnreadableResult`, and
+        the attempt fails. Once someone has sent 5 as well, the retry skips the "x" and gets None.
+
+        Args:
+            names: The signals that the wait accepts.
+            follows_skipped_signal: Whether the same wait has just skipped another malformed
+                signal. Then this one can be skipped too, without failing an attempt first.
         """
         if self._records.malformed_signals.get(record.name) is MalformedSignalState.SKIPPED:
-            return None  # An earlier run has skipped it, so every replay does.
+            return None  # An earlier run has skipped the signal, so every replay does.
         try:
             return DecodedValue(value_type.decode(record.value, "signal", record.signal))
         except UnreadableResult as error:
-            may_skip = self._may_skip_malformed(record, has_skipped_a_signal=has_skipped_a_signal)
+            may_skip = self._has_signal_failed_an_attempt(record) or (
+                follows_skipped_signal and not self._may_have_caught_error_of(record)
+            )
             if may_skip and await self._has_valid_unread_signal(driver, names, value_type):
                 self._record_state(record.name, MalformedSignalState.SKIPPED, error)
                 self._attempt.warn("malformed_signal_skipped", step=record.name)
                 return None
-            # If the attempt fails, this error gets advice, and a retry may skip its signal.
+            # If the attempt fails, `prepare_retry_of_malformed_signals` reads this.
             self.errors_by_wait_name[record.name] = error
             raise
 
-    def _may_skip_malformed(self, record: RecordedStep, *, has_skipped_a_signal: bool) -> bool:
-        """Return whether a wait may take a later signal in place of the malformed one in `record`.
+    def _has_signal_failed_an_attempt(self, record: RecordedStep) -> bool:
+        """Return whether the malformed signal in a wait's record has failed an earlier attempt."""
+        state = self._records.malformed_signals.get(record.name)
+        return state is MalformedSignalState.FAILED_ATTEMPT
 
-        Normally the signal's error must first have failed an attempt. But if the task expects an
-        int and is sent "x", "y" and 5, the retry that skips the "x" also skips the "y".
+    def _may_have_caught_error_of(self, signal_record: RecordedStep) -> bool:
+        """Return whether an earlier run may have caught a malformed signal's error and continued.
+
+        Any later record suggests so. A replay must then raise the error again to reach that record.
         """
-        if self._records.malformed_signals.get(record.name) is MalformedSignalState.FAILED_ATTEMPT:
-            return True
-        # A later record may depend on the error, because the task may have caught it.
-        has_later_record = record.position < self._records.last_position
-        return has_skipped_a_signal and not has_later_record
+        return signal_record.position < self._records.last_position
 
     async def _has_valid_unread_signal(
         self, driver: StepDriver, names: Sequence[str], value_type: ValueType
@@ -101,7 +108,9 @@ class SignalValues:
         return False
 
     def prepare_retry_of_malformed_signals(self, last_step: RecordedStep | None) -> None:
-        """After a failed attempt, prepare the recovery from each malformed signal of this run.
+        """After a failed attempt, add advice to the error of each malformed signal of this run.
+
+        If the task did nothing after the signal's wait, also allow a retry to skip the signal.
 
         Args:
             last_step: The record that the task received last, if there is one.
@@ -122,7 +131,7 @@ class SignalValues:
     def _record_state(
         self, wait_name: str, state: MalformedSignalState, error: UnreadableResult
     ) -> None:
-        """Store for later runs what has become of the malformed signal of a wait."""
+        """Record for later runs that a malformed signal was skipped, or failed an attempt."""
         prefix = "skipped: " if state is MalformedSignalState.SKIPPED else ""
         text = shortened(prefix + self._attempt.secrets.text(error.message))
         note = notes.encode(Note(malformed_signal_state=state))

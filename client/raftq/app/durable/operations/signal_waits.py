@@ -100,20 +100,21 @@ class SignalWaits:
         return signals
 
     def _generate_name(self, signals: Sequence[str]) -> str:
-        """Name a wait after its signals, as in "signal:no|yes", and number its repeats in a run.
+        """Return the step name for an unnamed wait, such as "signal:no|yes" or "signal:no|yes#2".
 
-        If old code waited here for "yes" alone, the wait keeps its recorded name "signal:yes".
+        If earlier code waited here for "yes" alone, the wait keeps its recorded name "signal:yes".
         """
-        signal_list = _abbreviated(self._attempt.secrets.text("|".join(signals)))
+        signal_list = _shortened_with_hash(self._attempt.secrets.text("|".join(signals)))
         name = self._calls.numbered_name(f"signal:{signal_list}")
         return self._added_signals.adopt_recorded_name(name, signals)
 
     async def receive(
         self, driver: StepDriver, item: WaitItem, annotation: Any, *, is_named: bool
     ) -> ReceivedSignal[Any] | RecordedStep:
-        """Wait, and return the decoded signal or, if a job has won `run.first`, the record.
+        """Wait for a signal, and return it with its decoded value.
 
-        After a malformed signal that is skipped, this waits again as "NAME (2)", and so on.
+        If a malformed signal is skipped, wait again under the step name "NAME (2)", and so on. If
+        a job ends a `run.first` before any signal does, return the wait's record instead.
 
         Args:
             annotation: The type as which the signal's value is decoded.
@@ -133,12 +134,12 @@ class SignalWaits:
             self._added_signals.diverge_if_signal_not_awaited(record, item.signals)
             value_type = signal_type(self._attempt.app.serializer, annotation)
             decoded = await self._values.decode_or_skip(
-                driver, record, item.signals, value_type, has_skipped_a_signal=skipped_count > 0
+                driver, record, item.signals, value_type, follows_skipped_signal=skipped_count > 0
             )
             if decoded is not None:
                 return ReceivedSignal(record.signal, decoded.value)
             skipped_count += 1  # The signal was malformed, so wait for the next one.
-            next_wait_name = f"{_abbreviated(first_wait_name)} ({skipped_count + 1})"
+            next_wait_name = f"{_shortened_with_hash(first_wait_name)} ({skipped_count + 1})"
             item = structs.replace(item, name=next_wait_name)
             record = await self._waits.wait(driver, item, kinds, annotation)
         return record
@@ -146,13 +147,13 @@ class SignalWaits:
 
 def _kinds_that_can_end(item: WaitItem) -> list[StepKind]:
     """Return the kinds of event that can end a wait for signals."""
-    is_run_first = item.is_first
-    if is_run_first:  # A finished job can end `run.first` too.
+    is_race = item.is_first
+    if is_race:  # The wait is a `run.first`, which a finished job can end too.
         return [StepKind.SIGNAL, StepKind.TIMEOUT, StepKind.TASKS]
     return [StepKind.SIGNAL, StepKind.TIMEOUT]
 
 
-def _abbreviated(text: str) -> str:
+def _shortened_with_hash(text: str) -> str:
     """Shorten a part of a step name, and keep it unique with its hash."""
     if len(text) <= _NAMES_CHARACTERS_MAX:
         return text

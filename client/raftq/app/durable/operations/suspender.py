@@ -3,7 +3,7 @@
 The cluster records whatever ends a wait as a step, so the next run finds that record and continues.
 Once all open operations are waits, the task is suspended for one or all of them:
 
-1. The longest backoff of a step comes first, because it serves all of them.
+1. If steps are in their backoff, the task waits for the longest backoff, which covers the others.
 2. If one of the waits is for a signal, the task waits for all of them, and the earliest event wins.
 3. Otherwise it waits for the one that it called first, so that two sleeps add up.
 
@@ -11,7 +11,7 @@ A signal that has already arrived is received under the current lease, which sav
 """
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
@@ -43,6 +43,17 @@ _SEQUENCE_ADVICE: Final = (
 )
 
 
+class _SuspensionPlan(NamedTuple):
+    """How a waiting task will be suspended, unless one of its signals has already arrived."""
+
+    open_waits: list[DurableOperation]
+    """The task's open sleeps, signal waits and joins when the plan was made."""
+    combined_request: AnyWaitItem | None
+    """The request to wait until any of them ends, or None if they cannot be combined."""
+    suspension: Stop
+    """The stop that ends the run, with the request that the worker then sends."""
+
+
 class Suspender:
     """Chooses the request with which a waiting task gives up its lease, and stops the run."""
 
@@ -69,106 +80,114 @@ class Suspender:
     async def suspend_or_receive_signal(
         self, driver: StepDriver, operation: DurableOperation, item: WaitItem
     ) -> RecordedStep:
-        """Suspend the task once no step is running, which raises `Suspended`.
+        """Suspend the task by raising `Suspended`, or return a signal that has already arrived.
 
-        If the wait's signal has already arrived, return the record of that signal instead.
+        Subtasks may be waiting for "a" and "b" at once. One of them takes an arrived signal for
+        both, and stores it as the `new_record` of the right wait. The other wait stays in the loop.
 
         Args:
-            operation: A new wait, or a step in its backoff.
-            item: What that operation waits for.
+            operation: A new wait, or a step in the backoff before its next try.
+            item: The time, signals or tasks that `operation` waits for.
         """
         operation.wait = item
         operation.is_running = False
-        # `_suspend_unless_signal_arrived` raises, or sets `new_record` on the wait whose signal has
-        # arrived. If that is the wait of another subtask, this loop repeats.
         while operation.new_record is None:
-            if driver.turns is not None:  # An async task must have nothing else left to do.
-                await driver.turns.wait(operation, Turn.SUSPEND)
-            self._state.raise_if_ending()
-            if operation.new_record is not None:  # Another subtask has taken this wait's signal.
-                break
-            self._raise_if_step_is_running()
-            has_sent_records = await self._recorder.flush(driver, self._failures.held())
-            if has_sent_records:
-                continue  # Other operations may have started during that request.
-            await self._suspend_unless_signal_arrived(driver, operation, item)
+            is_ready_to_suspend = await self._prepare_to_suspend(driver, operation)
+            if is_ready_to_suspend:
+                plan = self._plan_suspension_and_warn(driver, operation, item)
+                signal_record = await self._take_arrived_signal_or_suspend(driver, operation, plan)
+                self._deliver_signal_to_its_wait(driver, signal_record, plan.open_waits)
         return operation.new_record
 
-    def _raise_if_step_is_running(self) -> None:
+    async def _prepare_to_suspend(self, driver: StepDriver, wait: DurableOperation) -> bool:
+        """Let a waiting task finish its other work, and return whether it can be suspended now.
+
+        After False, the wait must check whether it has a signal, and otherwise call this again.
+        """
+        if driver.turns is not None:  # In an async task, other subtasks may still have work to do.
+            await driver.turns.wait(wait, Turn.SUSPEND)
+        self._state.raise_if_ending()
+        has_received_signal_meanwhile = wait.new_record is not None
+        if has_received_signal_meanwhile:
+            return False
+        self._raise_if_step_runs_in_other_thread()
+        has_sent_records = await self._recorder.flush(driver, self._failures.held())
+        # While records were being sent, the task may have started other operations.
+        return not has_sent_records
+
+    def _raise_if_step_runs_in_other_thread(self) -> None:
         """Raise InvalidStep if a suspension would discard the work of a step in another thread."""
-        if running := self._calls.running_steps():
+        if running_steps := self._calls.running_steps():
             raise InvalidStep(
-                f"a task cannot sleep or wait while step {running[0].name!r} is running; let it "
-                "finish first, or use the async methods, which wait for it"
+                f"a task cannot sleep or wait while step {running_steps[0].name!r} is running; let "
+                "it finish first, or use the async methods, which wait for it"
             )
 
-    async def _suspend_unless_signal_arrived(
-        self, driver: StepDriver, operation: DurableOperation, item: WaitItem
-    ) -> None:
-        """Raise `Suspended` or, if a signal has already arrived, resume the wait that it ends.
-
-        If two subtasks wait for "a" and "b", one of them calls this for both. So the call for "a"
-        may resume the wait for "b".
+    async def _take_arrived_signal_or_suspend(
+        self, driver: StepDriver, operation: DurableOperation, plan: _SuspensionPlan
+    ) -> RecordedStep:
+        """Return the record of an arrived signal that ends an open wait, or raise `Suspended`.
 
         Args:
-            operation: The wait, or the step in its backoff, that makes this call.
-            item: What that operation waits for.
+            operation: The wait or backoff that is about to suspend the task.
         """
-        waits = _open_waits(driver, operation, item)
-        self._warn_if_all_in_background(item, waits)
-        position = self._outbox.take_position()
-        request_for_all = self._request_for_all_waits(waits, position)
-        self._warn_if_times_add_up(waits)
-        suspension = self._choose_suspension(operation, item, request_for_all, position)
-        stop = Stop(f"the task is suspended at {suspension.name!r}", suspension)
-
-        signal_record = await self._take_arrived_signal(driver, request_for_all, fallback=stop)
+        signal_record = await self._take_arrived_signal(driver, plan)
         # A subtask may have started or cancelled a wait during that request.
-        have_waits_changed = _open_waits(driver, operation, item) != waits
+        have_waits_changed = _open_waits(driver, operation) != plan.open_waits
         if signal_record is None or have_waits_changed or self._state.is_ending:
-            # A signal that was taken is not lost, because the next run finds its record.
-            self._state.stop_and_raise(stop)
-        self._resume_without_suspending(driver, waits, signal_record)
+            # If a signal was taken, it is not lost, because the next run finds its record.
+            self._state.stop_and_raise(plan.suspension)
+        return signal_record
 
     # ------------------------------------------------------------ the request
 
-    def _choose_suspension(
-        self,
-        operation: DurableOperation,
-        item: WaitItem,
-        request_for_all: AnyWaitItem | None,
-        position: int,
-    ) -> SuspendItem:
-        """Return the request that suspends the task: for all open waits, or for `item` alone.
+    def _plan_suspension_and_warn(
+        self, driver: StepDriver, operation: DurableOperation, item: WaitItem
+    ) -> _SuspensionPlan:
+        """Build the request that suspends the task, and warn of likely mistakes in its waits.
 
         Args:
-            item: What `operation` waits for.
-            request_for_all: The request for all open waits, or None if they cannot be combined.
-            position: The position at which the cluster will record the end of the wait.
+            operation: The wait or backoff that is about to suspend the task.
+            item: The time, signals or tasks that `operation` waits for.
         """
-        if request_for_all is not None and not item.is_backoff:  # A backoff precedes all waits.
-            has_several_waits = len(request_for_all.waits) > 1
-            has_signal_type = operation.signal_type != ""
-            if has_several_waits or has_signal_type:  # A single item has no fields for these.
-                return request_for_all
-        return self._recorder.suspension_for(item, operation.note, position)
+        waits = _open_waits(driver, operation)
+        self._warn_if_no_wait_is_awaited(item, waits)
+        position = self._outbox.take_position()  # The cluster records the end of the wait there.
+        combined_request = self._request_for_all_waits(waits, position)
+        self._warn_if_waits_will_be_sequential(waits)
+
+        request: SuspendItem
+        if combined_request is not None and _needs_combined_request(operation, combined_request):
+            request = combined_request
+        else:  # The task is suspended for this one operation.
+            request = self._recorder.suspension_for(item, operation.note, position)
+        suspension = Stop(f"the task is suspended at {request.name!r}", request)
+        return _SuspensionPlan(waits, combined_request, suspension)
 
     def _request_for_all_waits(
         self, waits: Sequence[DurableOperation], position: int
     ) -> AnyWaitItem | None:
-        """Return one request for all open waits, or None if they cannot be combined.
+        """Return a request to wait until any of `waits` ends, or None if they cannot be combined.
 
         For example, one subtask sleeps for a day while another waits for the signal "stop". The
-        earlier event wakes the task, and the cluster records it at `position`.
+        earlier event wakes the task, and the cluster records that event at `position`.
         """
-        encoded_waits = _encode_waits(waits)
         if not self._can_combine(waits):
             return None
-        # A graceful cancellation raises `CancelRequested` from the wait after which the request is
-        # named. Prefer one that the task awaits, because a background one would hide the exception.
-        candidates = self._foreground_waits(waits) or waits
-        name = candidates[0].name
+        encoded_waits = _encode_waits(waits)
+        name = self._wait_that_receives_cancellation(waits).name  # It names the whole request.
         return AnyWaitItem(self._attempt.token, name, position=position, waits=encoded_waits)
+
+    def _wait_that_receives_cancellation(
+        self, waits: Sequence[DurableOperation]
+    ) -> DurableOperation:
+        """Choose the open wait that raises `CancelRequested` if someone cancels the task.
+
+        Prefer a wait that the task's code awaits. In a background subtask, the exception would go
+        unnoticed.
+        """
+        awaited_waits = self._awaited_waits(waits)
+        return awaited_waits[0] if awaited_waits else waits[0]
 
     def _can_combine(self, waits: Sequence[DurableOperation]) -> bool:
         """Return whether the task can be suspended for all of these waits at once.
@@ -177,8 +196,11 @@ class Suspender:
         """
         return self._attempt.nodes_combine_waits and any(item.signals for item in _items_of(waits))
 
-    def _foreground_waits(self, waits: Sequence[DurableOperation]) -> Sequence[DurableOperation]:
-        """Return the waits that something awaits, unlike a listener left to `create_task`."""
+    def _awaited_waits(self, waits: Sequence[DurableOperation]) -> Sequence[DurableOperation]:
+        """Return the waits that the task's function has called, or whose subtask is being awaited.
+
+        This excludes a background listener that was started with `create_task` and never awaited.
+        """
         if not self._attempt.is_async:
             return waits  # A `def` task may be blocked on any of them, which asyncio cannot show.
         return [
@@ -189,14 +211,16 @@ class Suspender:
 
     # ------------------------------------------------------------ warnings
 
-    def _warn_if_all_in_background(self, item: WaitItem, waits: Sequence[DurableOperation]) -> None:
+    def _warn_if_no_wait_is_awaited(
+        self, item: WaitItem, waits: Sequence[DurableOperation]
+    ) -> None:
         """Warn if the task is about to be suspended for waits that none of its code awaits."""
         if item.is_backoff:
             return  # The task is suspended for a step's next try, and not for these waits.
-        if not self._foreground_waits(waits):
+        if not self._awaited_waits(waits):
             self._attempt.warn("suspended_in_background", step=item.name, advice=_BACKGROUND_ADVICE)
 
-    def _warn_if_times_add_up(self, waits: Sequence[DurableOperation]) -> None:
+    def _warn_if_waits_will_be_sequential(self, waits: Sequence[DurableOperation]) -> None:
         """Warn if concurrent waits, such as two sleeps, will happen one after the other."""
         items = _items_of(waits)
         if len(items) <= 1 or self._can_combine(waits):
@@ -209,56 +233,66 @@ class Suspender:
     # ------------------------------------------------------------ signals that have already arrived
 
     async def _take_arrived_signal(
-        self, driver: StepDriver, request: AnyWaitItem | None, *, fallback: Stop
+        self, driver: StepDriver, plan: _SuspensionPlan
     ) -> RecordedStep | None:
         """Receive a signal that has already arrived, which saves a suspension and a replay.
 
-        Return the signal's new record, or None if the task must be suspended.
-
-        Args:
-            request: The open waits, or None if the cluster cannot end them without a suspension.
-            fallback: The suspension that takes effect if the request raises, or if the task calls
-                another operation meanwhile.
+        Return the signal's new record, or None if the task must be suspended as planned. If the
+        request fails, or the task calls another operation meanwhile, the task is suspended at once.
         """
+        request = plan.combined_request  # Only this kind can end a wait without a suspension.
         if request is None or not self._has_signal_arrived(request):
             return None
-        with self._state.suspend_on_error_or_new_call(fallback):
+        with self._state.suspend_on_error_or_new_call(plan.suspension):
             encoded_record = await self._recorder.end_wait_without_suspending(driver, request)
             if encoded_record is None:  # No wait was ended, for example for lack of capacity.
                 return None
             record = await self._reader.decode_step(driver, encoded_record)
-        # Another event, such as a timeout, may have won. The next run then replays its record.
+        # Another event, such as a timeout, may have come first. The next run replays its record.
         return record if record.kind is StepKind.SIGNAL else None
 
     def _has_signal_arrived(self, request: AnyWaitItem) -> bool:
         """Return whether the task has an unread signal that would end one of these waits."""
         return any(self._records.signal_arrivals(wait.signals) for wait in request.waits)
 
-    def _resume_without_suspending(
-        self, driver: StepDriver, waits: Sequence[DurableOperation], signal_record: RecordedStep
+    def _deliver_signal_to_its_wait(
+        self, driver: StepDriver, signal_record: RecordedStep, waits: Sequence[DurableOperation]
     ) -> None:
-        """Give a signal's record to the wait that it has ended, which then returns it."""
+        """Let the wait that an arrived signal has ended return that signal in the current run."""
         self._attempt.restart_time_limit()  # A suspended task would wake with a full limit too.
         ended_wait = next(wait for wait in waits if wait.name == signal_record.name)
-        ended_wait.new_record = signal_record  # This ends the wait's loop in `suspend`.
+        ended_wait.new_record = signal_record  # `suspend_or_receive_signal` returns this.
         ended_wait.position = signal_record.position
-        if driver.turns is not None:  # In an async task, the wait's coroutine may be asleep.
+        if driver.turns is not None:  # In an async task, the wait's coroutine may need waking.
             driver.turns.resume_wait(ended_wait)
 
 
-def _open_waits(
-    driver: StepDriver, operation: DurableOperation, item: WaitItem
-) -> list[DurableOperation]:
-    """Return the sleeps, signal waits and joins that the task is in. A backoff is none of these.
+def _open_waits(driver: StepDriver, operation: DurableOperation) -> list[DurableOperation]:
+    """Return the task's open sleeps, signal waits and joins, but not the backoffs of its steps.
 
     Args:
-        operation: The wait, or the step in its backoff, that is about to suspend the task.
-        item: What that operation waits for.
+        operation: The wait or backoff that is about to suspend the task.
     """
-    if driver.turns is not None:  # An async task can be in several. These exclude backoffs too.
-        return driver.turns.open_waits()
-    # A blocking task is only in this one operation.
-    return [] if item.is_backoff else [operation]
+    if driver.turns is None:  # The call is blocking, so `operation` is the only candidate.
+        return [] if _is_in_backoff(operation) else [operation]
+    return driver.turns.open_waits()
+
+
+def _is_in_backoff(operation: DurableOperation) -> bool:
+    """Return whether an operation is a failed step that is waiting for its next try."""
+    return operation.wait is not None and operation.wait.is_backoff
+
+
+def _needs_combined_request(operation: DurableOperation, combined_request: AnyWaitItem) -> bool:
+    """Return whether to suspend the task for all open waits, instead of `operation` alone.
+
+    The simpler request for a single wait is used whenever it is sufficient.
+    """
+    if _is_in_backoff(operation):
+        return False  # A failed step gets its next try before the task waits for anything else.
+    has_several_waits = len(combined_request.waits) > 1
+    has_signal_type = operation.signal_type != ""  # Only the combined request has a field for it.
+    return has_several_waits or has_signal_type
 
 
 def _items_of(waits: Sequence[DurableOperation]) -> list[WaitItem]:

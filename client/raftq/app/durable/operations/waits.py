@@ -75,7 +75,7 @@ class Waits:
         name = self._attempt.checked_name(name)
         item = WaitItem(self._attempt.token, name, *parse_timeout(duration))
         is_new_async_sleep = not driver.is_blocking and not self._cursor.has_record_to_replay(name)
-        # Warn if the task uses such a sleep as the timeout of a step, which cannot work.
+        # Warn if the task races a new async sleep against a step, which the sleep can never win.
         with self._sleep_races.watching(item) if is_new_async_sleep else nullcontext():
             await self.wait(driver, item, (StepKind.SLEEP,))
 
@@ -93,7 +93,8 @@ class Waits:
         Args:
             kinds: The ways in which the wait can end, such as SIGNAL and TIMEOUT.
             signal_type: The type that a signal's value should have.
-            find_substitute: Returns the name of another record, if the wait's own name has none.
+            find_substitute: Is called if `item.name` has no record, and returns the name of a
+                record to use instead. A deployment may have renamed "signal:a" to "signal:a|b".
 
         Raises:
             WaitTimeout: The wait has timed out.
@@ -111,18 +112,16 @@ class Waits:
             before_return=partial(self._reconcile_with_changed_code, driver, item),
         )
         record = value_or_raise(outcome)
-        has_timed_out = record.kind is StepKind.TIMEOUT
-        have_children_finished = record.kind is StepKind.TASKS
-        if has_timed_out or have_children_finished:  # `WaitTimeout` or `TaskFailed` may follow.
-            self._save_exception_context_if_in_subtask(driver)
-        if not has_timed_out:
-            return record
-        if record.is_cancel_request:  # The cluster records a graceful cancellation as a timeout.
-            self._begin_graceful_cancellation(driver)
-            raise CancelRequested(f"the task was cancelled at step {item.name!r}")
-        raise WaitTimeout(
-            f"{_describe_missing_event(item)} before the timeout of step {item.name!r}"
-        )
+        may_raise_wait_timeout_or_task_failed = record.kind in (StepKind.TIMEOUT, StepKind.TASKS)
+        if may_raise_wait_timeout_or_task_failed:
+            self._watch_subtask_for_retry_decision(driver)
+        if record.kind is StepKind.TIMEOUT:
+            if record.is_cancel_request:  # The cluster stores a graceful cancellation as a timeout.
+                self._begin_graceful_cancellation(driver)
+                raise CancelRequested(f"the task was cancelled at step {item.name!r}")
+            missing_event = _describe_missing_event(item)
+            raise WaitTimeout(f"{missing_event} before the timeout of step {item.name!r}")
+        return record
 
     def skip(self, name: str) -> None:
         """Validate and reserve the name of a wait that has nothing to wait for."""
@@ -154,14 +153,16 @@ class Waits:
         # For example, "a" has woken the task, but the wait now accepts "b", which arrived first.
         await self._added_signals.replace_with_earlier_signal(driver, item.signals, record)
 
-    def _save_exception_context_if_in_subtask(self, driver: StepDriver) -> None:
-        """If a subtask is waiting, save the `__context__` of any exception that later ends it.
+    def _watch_subtask_for_retry_decision(self, driver: StepDriver) -> None:
+        """If a subtask has called this wait, save any exception that later ends that subtask.
 
-        The context shows in which `except` block the subtask raised the exception. Python
-        overwrites it if the subtask is awaited inside another `except` block.
+        Whether the task is retried depends on the exception's `__context__`, such as the wait's
+        `WaitTimeout`. The exception is saved with its original `__context__`, because Python
+        overwrites that attribute if the subtask is awaited inside an `except` block.
         """
-        is_in_subtask = not driver.is_blocking and not self._attempt.is_in_task_function
-        if is_in_subtask and (subtask := asyncio.current_task()):
+        if driver.is_blocking or self._attempt.is_in_task_function:
+            return  # A thread or the task's function has called the wait, and not a subtask.
+        if (subtask := asyncio.current_task()) is not None:
             self._contexts.save_exception_when_done(subtask)
 
     def _begin_graceful_cancellation(self, driver: StepDriver) -> None:
@@ -191,8 +192,8 @@ def parse_timeout(timeout: Timeout) -> WaitLimit:
 def _describe_missing_event(item: WaitItem) -> str:
     """Describe what did not happen before a wait timed out, as in "no signal 'a' arrived"."""
     no_signal = f"no signal {' or '.join(map(repr, item.signals))} arrived"
-    is_run_first = item.is_first  # `run.first` needs one finished task, and a join needs all.
-    no_tasks = "no task finished" if is_run_first else "the tasks did not finish"
+    is_race = item.is_first  # `run.first` needs one finished task, and `run.join` needs all.
+    no_tasks = "no task finished" if is_race else "the tasks did not finish"
     if item.signals and item.tasks:
         return f"{no_signal} and {no_tasks}"
     return no_signal if item.signals else no_tasks
