@@ -44,14 +44,14 @@ _RETRY_SECONDS: Final = 0.2
 NO_CAPACITY: Final = (DiskFull, QueueFull, RateLimited)
 
 
-class _SlotLoan(Enum):
-    """For how long a task lends its concurrency slot to other tasks during an outage.
+class _ReasonToFreeSlot(Enum):
+    """Why the worker may run another task in the concurrency slot of a task that is retrying.
 
     The values are the reserved ids that `RunControl.wait_for` takes in place of a task's id.
     """
 
-    UNTIL_LEADER_HAS_MEMORY = WAITS_FOR_CAPACITY
-    UNTIL_GROUP_IS_BACK = WAITS_FOR_GROUP
+    LEADER_IS_SHORT_OF_MEMORY = WAITS_FOR_CAPACITY
+    OWN_RAFT_GROUP_IS_DOWN = WAITS_FOR_GROUP
 
 
 class StepDriver:
@@ -112,10 +112,10 @@ class StepDriver:
     async def send(self, request: Request[T]) -> T:
         """Send an idempotent request, and retry it during an outage until the lease is lost.
 
-        A retrying task does no work, so it may let the worker run another task in its concurrency
-        slot meanwhile.
+        A retrying task does no work. If other tasks can make progress despite the outage, the task
+        frees its concurrency slot for them until the request has ended.
         """
-        has_lent_slot = False
+        has_freed_slot = False
         try:
             while True:
                 try:
@@ -126,14 +126,25 @@ class StepDriver:
                 except OUTAGE as error:
                     self._check_may_retry(error)
                     _log.warning("step_delayed", extra={"error": str(error)})
-                    loan = _useful_slot_loan(error)
-                if loan is not None and not has_lent_slot:
-                    has_lent_slot = True
-                    self._control.wait_for([loan.value])  # The worker frees a waiting task's slot.
+                    reason_to_free_slot = _reason_to_free_slot(error)
+                if reason_to_free_slot is not None and not has_freed_slot:
+                    has_freed_slot = True
+                    self._free_slot(reason_to_free_slot)
                 await self._pause_before_retry()
         finally:
-            if has_lent_slot:
-                self._control.wait_for(())  # Waiting for nothing takes the slot back.
+            if has_freed_slot:
+                self._take_slot_back()
+
+    def _free_slot(self, reason: _ReasonToFreeSlot) -> None:
+        """Let the worker run another task in this task's concurrency slot.
+
+        `wait_for` does not block. It reports this task as waiting, and that frees the slot.
+        """
+        self._control.wait_for([reason.value])
+
+    def _take_slot_back(self) -> None:
+        """Occupy a concurrency slot again, by reporting that the task waits for nothing."""
+        self._control.wait_for(())
 
     async def _pause_before_retry(self) -> None:
         if self.is_blocking:
@@ -142,26 +153,26 @@ class StepDriver:
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _check_may_retry(self, error: RaftqError) -> None:
-        """Raise if a request that met an outage must not be retried."""
+        """Raise if a request that failed in an outage cannot succeed later either."""
         if self._control.is_lost:
             raise LeaseLost("the lease was lost while the cluster was unavailable") from None
         if not self._connections.is_live:
-            raise error  # Nothing changes by itself in testing mode.
+            raise error  # Testing mode has no real cluster that could recover.
 
 
-def _useful_slot_loan(error: RaftqError) -> _SlotLoan | None:
-    """Return how long to lend the task's slot in an outage, or None if no other task could use it.
+def _reason_to_free_slot(error: RaftqError) -> _ReasonToFreeSlot | None:
+    """Return why a task whose request met an outage should free its concurrency slot, or None.
 
-    Lending helps only if the tasks that the worker would start can make progress.
+    A free slot helps only if the task that the worker starts in it can make progress.
     """
     if error.has_reason(ErrorReason.MEMORY_SHORT):
         # Other tasks must run to free that memory, and the leader limits how many of them start.
-        return _SlotLoan.UNTIL_LEADER_HAS_MEMORY
+        return _ReasonToFreeSlot.LEADER_IS_SHORT_OF_MEMORY
     if isinstance(error, NO_CAPACITY):
         # At any other limit, the worker would start task after task, and each would get stuck too.
         return None
     # This task's Raft group is down, so only the tasks of other groups can run.
-    return _SlotLoan.UNTIL_GROUP_IS_BACK if _has_several_raft_groups() else None
+    return _ReasonToFreeSlot.OWN_RAFT_GROUP_IS_DOWN if _has_several_raft_groups() else None
 
 
 def _has_several_raft_groups() -> bool:

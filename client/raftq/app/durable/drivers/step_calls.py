@@ -65,9 +65,10 @@ class ThreadedCall(HelperCall):
 
     Args:
         work: The function with its arguments.
-        callers: `StepInterrupted` is raised in the code that these functions call.
-        is_stoppable: Whether that happens once the call is abandoned. Otherwise a function that
-            has started runs to its end, unless its attempt fails at its time limit.
+        callers: The functions that call user code. An interrupt raises `StepInterrupted` only in
+            the code that they call.
+        is_stoppable: Whether abandoning the call interrupts it. Otherwise a function that has
+            started runs to its end, unless its attempt fails at its time limit.
     """
 
     def __init__(self, work: Call, callers: Callers, is_stoppable: bool = True) -> None:
@@ -136,7 +137,7 @@ class ThreadedCall(HelperCall):
             # Unlike a plain `with`, `entered` does not let the scope suppress an exception.
             with entered([make_scope()]):
                 if self.is_stoppable:
-                    self._remember_subprocesses_of_earlier_calls()
+                    self._spare_subprocesses_of_earlier_steps()
                 self._value = self.call(self._function_with_arguments)
         except BaseException as error:
             self._error = error
@@ -145,13 +146,16 @@ class ThreadedCall(HelperCall):
             if self.is_abandoned:
                 drop_tracebacks([error])
 
-    def _remember_subprocesses_of_earlier_calls(self) -> None:
-        """Keep an interrupt from ending subprocesses that this thread's previous calls started.
+    def _spare_subprocesses_of_earlier_steps(self) -> None:
+        """Protect the subprocesses that earlier steps have started in this reused thread.
 
-        Their start times identify most of them, so only those of the last clock tick are listed.
+        Interrupting this call ends the subprocesses that its thread has started since the call
+        began. Start times are only as precise as a clock tick, so a subprocess that an earlier step
+        started in the current tick would be ended too. `interrupt` spares the pids stored here.
         """
-        just_started = started_programs.started_by_thread(threading.get_native_id(), seconds=0)
-        self._earlier_pids = [program.pid for program in just_started]
+        thread_id = threading.get_native_id()
+        started_in_current_tick = started_programs.started_by_thread(thread_id, seconds=0)
+        self._earlier_pids = [program.pid for program in started_in_current_tick]
 
 
 def _in_background(work: Callable[[], None]) -> None:
@@ -163,7 +167,7 @@ def _in_background(work: Callable[[], None]) -> None:
 def call(name: str, work: Call, timeout_seconds: float | None) -> object:
     """Call a step's function: in this thread, or in another one if it has a timeout.
 
-    The worker recognizes this frame, and may interrupt what it calls.
+    To stop a task, the worker may interrupt the user code that this function calls directly.
 
     Raises:
         StepTimeout: The function did not return in time.
@@ -185,7 +189,7 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
 
 
 async def acall(
-    name: str, work: Call, timeout_seconds: float | None, callers: Callers = CALLERS
+    name: str, work: Call, timeout_seconds: float | None, user_code_callers: Callers = CALLERS
 ) -> object:
     """Call a step's function from async code: await an async one, or run a plain one in a thread.
 
@@ -193,30 +197,36 @@ async def acall(
 
     Args:
         name: The step's name, for the message of StepTimeout.
-        callers: In a thread, only the code that these functions call can be interrupted.
+        user_code_callers: The code objects of the raftq functions that call user code. A timeout
+            interrupts a thread only while the thread is inside a call that one of them has made.
 
     Raises:
         StepTimeout: The function did not return in time.
     """
     function, args, kwargs = work
-    # A raftq task is a callable object, which declares with `is_async` what its function is.
-    is_async = inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True
-    if is_async and timeout_seconds is None:
+    is_async = _is_async_function(function)
+    if is_async and timeout_seconds is None:  # This common case needs neither a timer nor a thread.
         return await cast("Awaitable[object]", function(*args, **kwargs))
     with _Timeout(name, timeout_seconds) as timeout:
         if is_async:
             timeout.start()
-            value: object = function(*args, **kwargs)
+            value: object = function(*args, **kwargs)  # This coroutine is awaited below.
         else:
-            threaded = ThreadedCall(work, callers, is_stoppable=timeout_seconds is not None)
-            async with _attempt_slots():
+            has_timeout = timeout_seconds is not None
+            threaded = ThreadedCall(work, user_code_callers, is_stoppable=has_timeout)
+            async with _thread_slots_of_attempt():
                 timeout.start()  # The wait for a free slot does not count.
                 await _start_and_wait(threaded)
             value = threaded.result()
         return await cast("Awaitable[object]", value) if inspect.isawaitable(value) else value
 
 
-def _attempt_slots() -> asyncio.Semaphore:
+def _is_async_function(function: Callable[..., object]) -> bool:
+    """Return whether a callable is an `async def`, or a raftq task whose function is one."""
+    return inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True
+
+
+def _thread_slots_of_attempt() -> asyncio.Semaphore:
     """Return the semaphore that limits the threads of the current attempt."""
     key = id(current_run.get()), id(asyncio.get_running_loop())
     return _thread_slots_by_attempt.setdefault(key, asyncio.Semaphore(ATTEMPT_THREADS_MAX))
@@ -263,21 +273,22 @@ class _Timeout:
     def start(self) -> None:
         """Start the timer, if the step has a timeout."""
         if self._seconds is not None:
-            task = asyncio.current_task()
-            assert task is not None
-            self._cancelling_count_at_start = task.cancelling()
-            self._timer = task.get_loop().call_later(self._seconds, self._expire, task)
+            asyncio_task = asyncio.current_task()
+            assert asyncio_task is not None
+            self._cancelling_count_at_start = asyncio_task.cancelling()
+            loop = asyncio_task.get_loop()
+            self._timer = loop.call_later(self._seconds, self._expire, asyncio_task)
 
-    def _expire(self, task: asyncio.Task[object]) -> None:
-        self._cancelled_asyncio_task = task
-        task.cancel()
+    def _expire(self, asyncio_task: asyncio.Task[object]) -> None:
+        self._cancelled_asyncio_task = asyncio_task
+        asyncio_task.cancel()
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
         """Raise StepTimeout if the block has ended only because this timer has cancelled it."""
         if self._timer is not None:
             self._timer.cancel()
         if self._cancelled_asyncio_task is None or self._seconds is None:
-            return
+            return  # The timer has not expired.
         cancelling_count = self._cancelled_asyncio_task.uncancel()  # Undo the timer's cancellation.
         # A higher count than at `start` means that other code has cancelled the asyncio task too.
         is_only_cause = cancelling_count <= self._cancelling_count_at_start

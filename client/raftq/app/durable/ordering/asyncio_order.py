@@ -6,10 +6,12 @@ This is a patch because tasks call the two functions directly, and asyncio has n
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, wraps
 from typing import Any, Final, Self
 
+from raftq.app.durable.ordering.subtask_order import SubtaskOrder
 from raftq.app.durable.ordering.turns import Turns
 from raftq.app.jobs.run_control import current_run
 
@@ -18,90 +20,84 @@ from raftq.app.jobs.run_control import current_run
 def install() -> None:
     """Replace `asyncio.wait` and `asyncio.as_completed`. `cache` makes this happen only once."""
     # `Any` lets the type checker accept an assignment to a module's functions.
-    wrappers: Any = _with_ordered_sets(asyncio.wait), _with_ordered_results(asyncio.as_completed)
+    wrappers: Any = _wrap_wait(asyncio.wait), _wrap_as_completed(asyncio.as_completed)
     asyncio.wait, asyncio.as_completed = wrappers
 
 
-def _with_ordered_sets(wait: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `asyncio.wait`, so that its two sets iterate in the order of its argument.
+def _wrap_wait(wait: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `asyncio.wait`, so that `for subtask in done:` has the same order in every replay.
 
-    In a durable task, `for subtask in done:` then has the same order in every replay. In a step or
-    any other code, where there are no `Turns`, the wrapper only calls the original.
+    In a durable task, the wrapper also collects what the warnings about timeouts and races need,
+    and ends a loop that keeps waiting after the run has stopped. In a step or any other code, it
+    returns the result of the original unchanged.
     """
 
     @wraps(wait)
     async def ordered_wait(fs: Any, **options: Any) -> Any:
         is_iterator = hasattr(fs, "__next__")
-        futures: Any = list(fs) if is_iterator else fs  # It is iterated twice.
+        futures: Any = list(fs) if is_iterator else fs  # The argument is iterated twice.
         if options.get("timeout") is not None:
-            _suppress_warning_if_polling()
+            _treat_previous_timeout_as_polling()
         done, pending = await wait(futures, **options)
-        turns = _turns_outside_steps()  # An `@app.task` may have become durable during the wait.
-        if turns is None:
+        turns = _turns_outside_steps()
+        if turns is None:  # This is a step, or no durable task at all.
             return done, pending
-        _track_wait_for_warnings(turns, done, pending, options.get("return_when"))
-        turns.raise_if_spinning(done)
-        return _ordered_like_argument(turns, futures, done, pending)
+        turns.asyncio_waits.remember_result_for_warnings(done, pending, options.get("return_when"))
+        turns.asyncio_waits.raise_if_looping_after_run_stopped(done)
+        return _ordered_like_argument(turns.subtask_order, futures, done, pending)
 
     return ordered_wait
 
 
-def _suppress_warning_if_polling() -> None:
-    """Do not warn about the previous wait's timeout, because a task that waits again is polling."""
+def _treat_previous_timeout_as_polling() -> None:
+    """Suppress a durable task's warning that a step has missed the timeout of `asyncio.wait`.
+
+    The task is calling `asyncio.wait` with a timeout again. It is therefore only polling, and the
+    previous timeout was no deadline. Outside of a durable task, this does nothing.
+    """
     if (turns := _turns_outside_steps()) is not None:
-        turns.suppress_timeout_warning()
+        turns.asyncio_waits.stop_warning_about_last_timeout()
 
 
 def _ordered_like_argument(
-    turns: Turns, argument: Iterable[Any], done: set[Any], pending: set[Any]
+    subtask_order: SubtaskOrder, argument: Iterable[Any], done: set[Any], pending: set[Any]
 ) -> tuple[set[Any], set[Any]]:
-    """Return `done` and `pending` as sets that iterate in the order of the argument of `wait`.
+    """Return `done` and `pending` as sets that iterate in the order of `asyncio.wait`'s argument.
 
-    The task may have removed futures from that collection during the wait. Those come last.
+    The task may have removed futures from the argument during the wait. Those futures come last.
     """
-    listed = turns.in_repeatable_order(argument)
-    all_futures = turns.in_repeatable_order(done | pending)
-    ordered = dict.fromkeys(listed + all_futures)  # This keeps the first occurrence of each.
+    still_in_argument = subtask_order.sort_if_set(argument)
+    all_futures = subtask_order.sort_if_set(done | pending)
+    ordered = dict.fromkeys(still_in_argument + all_futures)  # The first occurrence of each counts.
     ordered_done = _OrderedSet(future for future in ordered if future in done)
     ordered_pending = _OrderedSet(future for future in ordered if future in pending)
     return ordered_done, ordered_pending
 
 
-def _track_wait_for_warnings(
-    turns: Turns, done: set[Any], pending: set[Any], return_when: object
-) -> None:
-    """Remember how an `asyncio.wait` has ended, so that two likely mistakes can be warned about.
+def _wrap_as_completed(as_completed: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `asyncio.as_completed`, so that it yields in the same order in every replay.
 
-    After a timeout, a step that was too late may be in time in a replay. After a first result, the
-    task may have raced a step against a durable sleep, which cannot win.
-    """
-    wants_all = return_when in (None, asyncio.ALL_COMPLETED)
-    has_timed_out = bool(pending) and (wants_all or not done)
-    if has_timed_out:
-        turns.on_asyncio_wait_timeout()
-    elif return_when == asyncio.FIRST_COMPLETED:
-        turns.on_asyncio_wait_first_result(pending)
-
-
-def _with_ordered_results(as_completed: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `asyncio.as_completed`.
-
-    In a durable task, it yields the finished futures in the order of its argument, and then the
-    others as they finish. In a step or any other code, it only calls the original.
+    The original yields the futures that have already finished in the order of their memory
+    addresses. In a durable task, the wrapper yields them in the order of the argument instead, and
+    sorts an argument that is a set. In a step or any other code, it only calls the original.
     """
 
     @wraps(as_completed)
     def ordered_as_completed(fs: Any, **options: Any) -> Any:
-        if (turns := _turns_outside_steps()) is None or hasattr(fs, "__await__"):
-            return as_completed(fs, **options)  # asyncio raises for a single awaitable.
-        distinct = dict.fromkeys(turns.in_repeatable_order(fs))
-        futures = [asyncio.ensure_future(awaitable) for awaitable in distinct]
+        turns = _turns_outside_steps()
+        if turns is None:  # This is a step, or no durable task at all.
+            return as_completed(fs, **options)
+        if hasattr(fs, "__await__"):
+            return as_completed(fs, **options)  # The original rejects a single awaitable.
+        distinct_awaitables = dict.fromkeys(turns.subtask_order.sort_if_set(fs))
+        futures = [asyncio.ensure_future(awaitable) for awaitable in distinct_awaitables]
         pending = [future for future in futures if not future.done()]
-        # `_Completions` takes one item from each iterator. If a and b are done and c and d are not,
-        # it gets [iterator of a, iterator of b, iterator of c and d, that same iterator again].
-        finished_iterators = [as_completed([future]) for future in futures if future.done()]
-        pending_iterators = [as_completed(pending, **options)] * len(pending)
-        return _Completions(finished_iterators + pending_iterators)
+        return _Completions(
+            # The original cannot reorder a finished future that it receives alone.
+            finished_iterators=[as_completed([future]) for future in futures if future.done()],
+            pending_iterator=as_completed(pending, **options),
+            pending_count=len(pending),
+        )
 
     return ordered_as_completed
 
@@ -122,6 +118,7 @@ class _OrderedSet(set[Any]):
         return iter(sorted(super().__iter__(), key=self._rank))
 
     def _rank(self, member: Any) -> int:
+        """Return a member's sort key. Members that were added later follow the initial ones."""
         return self._ranks.get(member, len(self._ranks))
 
     def pop(self) -> Any:
@@ -134,26 +131,38 @@ class _Completions:
     """The result of the wrapped `as_completed`, which supports both `for` and `async for`.
 
     Args:
-        iterator_for_each_future: For each future to yield, the iterator of the original
-            `as_completed` that supplies it. A finished future has its own, to fix its place.
+        finished_iterators: For each future that had already finished, in the order in which to
+            yield them, the original `as_completed` of only that future.
+        pending_iterator: The original `as_completed` of all other futures.
+        pending_count: How many futures `pending_iterator` has.
     """
 
-    def __init__(self, iterator_for_each_future: Iterable[Any]) -> None:
-        self._iterator_for_each_future: Final = iter(iterator_for_each_future)
+    def __init__(
+        self, *, finished_iterators: Iterable[Any], pending_iterator: Any, pending_count: int
+    ) -> None:
+        self._finished_iterators: Final = deque(finished_iterators)
+        self._pending_iterator: Final = pending_iterator
+        self._pending_count_left = pending_count
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Any:
-        """Return an awaitable for the next result, from the iterator that is assigned to it."""
-        original_iterator = next(self._iterator_for_each_future)  # This raises after the last one.
-        return next(original_iterator)
-
     __aiter__ = __iter__
 
+    def __next__(self) -> Any:
+        """Return an awaitable for the next result. Futures that had already finished come first."""
+        if self._finished_iterators:  # Each of these yields exactly one finished future's result.
+            return next(self._finished_iterators.popleft())
+        if self._pending_count_left == 0:
+            raise StopIteration
+        self._pending_count_left -= 1
+        return next(self._pending_iterator)
+
     async def __anext__(self) -> Any:
-        """Wait for the next future to finish, through the iterator that is assigned to it."""
-        original_iterator = next(self._iterator_for_each_future, None)
-        if original_iterator is None:
+        """Return the next future once it is done. Futures that had already finished come first."""
+        if self._finished_iterators:  # Each of these yields exactly one finished future.
+            return await anext(self._finished_iterators.popleft())
+        if self._pending_count_left == 0:
             raise StopAsyncIteration
-        return await anext(original_iterator)
+        self._pending_count_left -= 1
+        return await anext(self._pending_iterator)

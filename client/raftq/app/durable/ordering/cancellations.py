@@ -3,7 +3,7 @@
 For example, `asyncio.timeout` expires in a slow replay of a step that once finished within it. The
 step still returns its record. The cancellation is deferred to that asyncio task's next operation
 without an outcome, unless it is uncancelled first, as `asyncio.timeout` does at its exit. A
-recorded cancellation that would overtake an earlier outcome is deferred to its own turn.
+recorded cancellation that arrives before an earlier outcome is deferred to its own turn.
 """
 
 import asyncio
@@ -30,9 +30,9 @@ class DeferredCancellations:
         """An earlier run is known to have received the outcomes up to this position."""
         self._cancelled_asyncio_tasks: Final[set[asyncio.Task[Any] | None]] = set()
         """The asyncio tasks whose cancellation is deferred."""
-        self.moment_replayed_in_this_iteration: CancellationMoment | None = None
-        """The `Note.cancellation_moment` of a cancellation that this loop iteration has replayed.
-        Cancellations that originally came in the same iteration have the same point."""
+        self._moment_of_just_replayed_cancellation: CancellationMoment | None = None
+        """If the last operation to end in this event-loop iteration has replayed a cancellation,
+        when the original run cancelled that operation."""
 
     @property
     def is_empty(self) -> bool:
@@ -46,11 +46,24 @@ class DeferredCancellations:
         """Mark the cancellation of an operation's asyncio task as delivered."""
         self._cancelled_asyncio_tasks.remove(operation.asyncio_task)
 
+    def on_operation_ended(self, recorded_cancellation_moment: CancellationMoment | None) -> None:
+        """Remember which recorded cancellation, if any, an operation has just replayed.
+
+        A cancellation that the original run made at another moment must then be deferred to a later
+        event-loop iteration.
+        """
+        self._moment_of_just_replayed_cancellation = recorded_cancellation_moment
+
+    def on_new_loop_iteration(self) -> None:
+        """Stop treating the last replayed cancellation as simultaneous with the next ones."""
+        self._moment_of_just_replayed_cancellation = None
+
     def has_cancellation_for(self, operation: DurableOperation) -> bool:
         """Return whether an operation must raise a deferred cancellation when it gets its turn.
 
-        The cancellation passes over operations with a recorded value or failure, which replay that.
-        It reaches the first one that is new, or that the original run cancelled too.
+        A deferred cancellation belongs to an asyncio task. Operations with a recorded value or
+        failure replay that outcome instead. The cancellation is raised by the asyncio task's next
+        operation that is new, or that the original run cancelled too.
         """
         asyncio_task, record = operation.asyncio_task, operation.loaded_record
         if asyncio_task is None or asyncio_task not in self._cancelled_asyncio_tasks:
@@ -83,40 +96,46 @@ class DeferredCancellations:
         if record is None:
             return False  # A new operation has nothing to replay.
         if record.is_cancellation:
-            # The original run cancelled it too, so only the order matters. A record that a replay
-            # may skip has no fixed order.
+            # The original run cancelled the operation too, so only the order can be wrong. A record
+            # that is not required has no fixed order.
             return record.is_required and self._overtakes_earlier_outcome(record, next_record)
+        if self._has_earlier_run_continued_after(record):
+            return True  # The replay must continue with the same value or failure.
         # During a stall, a timeout may have expired only because the replay held the outcome back.
-        return self._has_earlier_run_acted_on(record) or is_stalled
+        return is_stalled
 
-    def _has_earlier_run_acted_on(self, outcome: StepRecord) -> bool:
-        """Return whether an earlier run continued after an outcome that no replay may skip."""
+    def _has_earlier_run_continued_after(self, outcome: StepRecord) -> bool:
+        """Return whether an earlier run received a required outcome, and then made another call."""
         return outcome.is_required and outcome.position <= self._last_position_received_earlier
 
     def _overtakes_earlier_outcome(
-        self, cancellation: StepRecord, next_record: StepRecord | None
+        self, cancellation_record: StepRecord, next_record: StepRecord | None
     ) -> bool:
-        """Return whether a recorded cancellation has come before something that once preceded it.
+        """Return whether cancelling an operation right now would change the recorded order.
 
-        For example, step a returned, and then a timeout cancelled step b. If that timeout expires
-        in the replay while a has yet to return, it overtakes a.
+        For example, step a returned in the original run, and then a timeout cancelled step b. In
+        the replay, that timeout expires before a has returned. Cancelling b must then wait for a.
 
         Args:
+            cancellation_record: The record of the operation, which the original run cancelled.
             next_record: The record that is due to return next, if any.
         """
         if self._state.is_ending:
             return False  # No more records are replayed, so their order no longer matters.
-        if self._coincides_with_earlier_cancellation(cancellation):
-            return True  # The task must handle that one before it receives this one.
-        if next_record is None or next_record is cancellation:
-            return False  # Nothing is queued ahead of it.
-        return next_record.is_required  # Another outcome is first, and no replay may skip it.
+        if self._would_merge_separate_cancellations(cancellation_record):
+            return True
+        if next_record is None or next_record is cancellation_record:
+            return False  # No other outcome is due first.
+        return next_record.is_required  # Another outcome is due first, unless a replay may skip it.
 
-    def _coincides_with_earlier_cancellation(self, cancellation: StepRecord) -> bool:
-        """Return whether this loop iteration has replayed a cancellation that once came separately.
+    def _would_merge_separate_cancellations(self, cancellation_record: StepRecord) -> bool:
+        """Return whether the task would get two cancellations at once that it once got one by one.
 
-        Replayed steps take no time, so two timeouts that once expired apart can expire together.
-        Cancellations that really came together have the same `cancellation_moment`.
+        Replayed steps take no time, so two timeouts that expired apart in the original run can
+        expire in one event-loop iteration. The task must still handle one before it gets the other.
         """
-        other_point = self.moment_replayed_in_this_iteration
-        return other_point is not None and other_point != cancellation.note.cancellation_moment
+        moment_of_other = self._moment_of_just_replayed_cancellation
+        if moment_of_other is None:
+            return False  # This event-loop iteration has not just replayed another cancellation.
+        were_originally_together = moment_of_other == cancellation_record.note.cancellation_moment
+        return not were_originally_together

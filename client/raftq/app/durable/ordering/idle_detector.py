@@ -30,43 +30,53 @@ class IdleDetector:
     def __init__(self, loop: asyncio.AbstractEventLoop, control: RunControl) -> None:
         self._ready_callbacks: Final = ready_handles(loop)
         self._control: Final = control
-        self._check_count_since_idle = 0
-        self._last_callback_before_wake_up: ref[asyncio.Handle] | None = None
-        """The newest callback when the run was last woken. The older ones are not its own."""
+        self._check_count = 0
+        """The calls of `check` since it last returned True."""
+        self._newest_ignored_callback: ref[asyncio.Handle] | None = None
+        """This callback and the older ones in the loop's queue do not belong to the run. The
+        reference is weak, so that a callback is not kept alive after the loop has called it."""
 
-    def on_wake_up(self) -> None:
-        """Remember the end of the loop's queue, just before an idle run continues.
+    def ignore_callbacks_queued_so_far(self) -> None:
+        """Make `check` faster, by letting it skip the callbacks that are in the loop's queue now.
 
-        An idle run has no callbacks in that queue, so `check` need only search the later ones.
+        Call this only while all of the run's coroutines are waiting. All of the queued callbacks
+        then belong to other tasks.
         """
         callbacks = self._ready_callbacks
-        self._last_callback_before_wake_up = ref(callbacks[-1]) if callbacks else None
+        self._newest_ignored_callback = ref(callbacks[-1]) if callbacks else None
 
     def check(self) -> bool:
-        """Return whether the run is idle. If not, call this again in the next loop iteration.
+        """Return whether all of the run's coroutines are waiting for something.
 
-        The calls are counted, and after enough of them the run is assumed to be idle.
+        After False, call this again in the next event-loop iteration. The calls are counted, and
+        after enough of them the coroutines are assumed to be waiting.
         """
-        self._check_count_since_idle += 1
-        if (
-            self._ready_callbacks is None
-        ):  # The loop's callbacks cannot be inspected, as with uvloop.
-            is_idle = self._check_count_since_idle > _CHECKS_WITHOUT_INSPECTION
-        else:
-            # A coroutine that loops on `asyncio.sleep(0)` always has a callback, so limit the wait.
-            is_spinning = self._check_count_since_idle > _CHECKS_MAX
-            is_idle = is_spinning or not self._has_callback_of_run(self._ready_callbacks)
-        if is_idle:
-            self._check_count_since_idle = 0
-            self._last_callback_before_wake_up = None
-        return is_idle
+        self._check_count += 1
+        are_all_waiting = self._are_all_coroutines_waiting()
+        if are_all_waiting:  # The next series of checks starts afresh.
+            self._check_count = 0
+            self._newest_ignored_callback = None
+        return are_all_waiting
 
-    def _has_callback_of_run(self, ready: deque[asyncio.Handle]) -> bool:
-        """Return whether the loop has a callback of this run, scheduled since the run was woken."""
-        weak_boundary = self._last_callback_before_wake_up
-        boundary = None if weak_boundary is None else weak_boundary()
-        for context in newest_contexts(ready, after=boundary):
-            run = context.get(current_run)
-            if run is not None and run._control is self._control:
+    def _are_all_coroutines_waiting(self) -> bool:
+        """Return whether the loop has nothing to do for this run, or was checked often enough."""
+        if self._ready_callbacks is None:  # A loop such as uvloop hides its queue of callbacks.
+            return self._check_count > _CHECKS_WITHOUT_INSPECTION
+        if self._check_count > _CHECKS_MAX:
+            return True  # A coroutine that loops on `asyncio.sleep(0)` would never be waiting.
+        return not self._has_callback_of_run(self._ready_callbacks)
+
+    def _has_callback_of_run(self, ready_callbacks: deque[asyncio.Handle]) -> bool:
+        """Return whether one of the event loop's next callbacks would continue this run.
+
+        Each callback has the context variables of the code that it continues. The callbacks that
+        `ignore_callbacks_queued_so_far` has excluded are not searched.
+        """
+        weak_reference = self._newest_ignored_callback
+        newest_ignored_callback = None if weak_reference is None else weak_reference()
+        for context in newest_contexts(ready_callbacks, after=newest_ignored_callback):
+            run_of_callback = context.get(current_run)
+            # The loop also serves other tasks. Each run has a `RunControl` that identifies it.
+            if run_of_callback is not None and run_of_callback._control is self._control:
                 return True
         return False

@@ -4,11 +4,14 @@ import asyncio
 import heapq
 from collections.abc import Iterable
 from enum import Enum, auto
-from typing import Final
+from typing import Final, TypeAlias
 
 from msgspec import Struct
 
 from raftq.app.durable.run.operation import DurableOperation
+
+ReturnPlace: TypeAlias = tuple[int, int]
+"""A `DurableOperation.order`: the sort key by which outcomes return to the task, lowest first."""
 
 
 class Turn(Enum):
@@ -23,18 +26,18 @@ class TurnTicket(Struct, eq=False):
     """The state of an operation between its call and its return."""
 
     operation: DurableOperation
-    number: int
-    """Counts the calls of the run."""
+    call_number: int
+    """How many async operations the run had called before this one."""
     called_at: float
     cancelling_count_at_call: int
     """What `cancelling()` of its asyncio task returned at the call."""
-    is_cancelled_by_outcome: bool = False
+    is_cancelled_by_other_outcome: bool = False
     """Whether the task has cancelled it in response to the outcome of another operation."""
     turn: Turn | None = None
     """What it has last asked to do, if anything."""
     wake_up: asyncio.Future[None] | None = None
     """The operation awaits this future for its turn."""
-    queued_order: tuple[int, int] | None = None
+    place_in_return_queue: ReturnPlace | None = None
     """Its place in the `ReturnQueue`, or None if it is not in it."""
     predates_cancel_request: bool = False
     """Whether it is a wait that was already open when the task received `CancelRequested`."""
@@ -43,32 +46,41 @@ class TurnTicket(Struct, eq=False):
         """Return whether the operation has asked for this turn, and has not been woken yet."""
         return self.turn is turn and self.wake_up is not None and not self.wake_up.done()
 
+    def was_cancelled_since_call(self) -> bool:
+        """Return whether the asyncio task that awaits the operation was cancelled meanwhile."""
+        asyncio_task = self.operation.asyncio_task
+        if asyncio_task is None:
+            return False
+        return asyncio_task.cancelling() > self.cancelling_count_at_call
+
 
 class ReturnQueue:
     """The tickets that have an outcome, in the order in which they must return.
 
-    A ticket is removed lazily: its entry is stale once the ticket has another `queued_order`.
+    Removing an entry from a heap is slow, so the entry of a ticket that leaves the queue stays. An
+    entry is valid only while its place equals the ticket's `place_in_return_queue`.
     """
 
     def __init__(self) -> None:
-        self._heap: Final[list[tuple[tuple[int, int], int, TurnTicket]]] = []
-        """Entries of (order, ticket number, ticket). The number breaks ties."""
+        self._heap: Final[list[tuple[ReturnPlace, int, TurnTicket]]] = []
+        """Entries of (place, call number, ticket). The call number breaks ties."""
 
-    def add(self, ticket: TurnTicket, order: tuple[int, int]) -> None:
-        ticket.queued_order = order
-        heapq.heappush(self._heap, (order, ticket.number, ticket))
+    def add(self, ticket: TurnTicket, place: ReturnPlace) -> None:
+        """Queue a ticket. Lower places return first, and equal ones in the order of the calls."""
+        ticket.place_in_return_queue = place  # This invalidates an entry at any other place.
+        heapq.heappush(self._heap, (place, ticket.call_number, ticket))
 
     def first(self) -> TurnTicket | None:
-        """Return the ticket that returns next, and drop the stale entries ahead of it."""
+        """Return the ticket that returns next, and drop the outdated heap entries ahead of it."""
         while self._heap:
-            order, _, ticket = self._heap[0]
-            if order == ticket.queued_order:
+            place, _, ticket = self._heap[0]
+            if place == ticket.place_in_return_queue:
                 return ticket
-            heapq.heappop(self._heap)  # It is stale: the ticket has left, or was queued again.
+            heapq.heappop(self._heap)  # The ticket has left the queue, or has a new place.
         return None
 
     def in_order(self) -> list[TurnTicket]:
-        """Return the tickets in order, including stale ones that have left the queue."""
+        """Return the tickets in order. The list may include tickets that have left the queue."""
         return [ticket for _, _, ticket in sorted(self._heap)]
 
     def clear(self) -> None:
@@ -82,7 +94,9 @@ def first_to_suspend(tickets: Iterable[TurnTicket]) -> TurnTicket:
     suspended for 30 s, after which both steps may try again.
     """
     # A wait from before a `CancelRequested` comes last, so that it does not block the handler.
-    candidates = sorted(tickets, key=lambda ticket: (ticket.predates_cancel_request, ticket.number))
+    candidates = sorted(
+        tickets, key=lambda ticket: (ticket.predates_cancel_request, ticket.call_number)
+    )
     backoffs_ms: dict[TurnTicket, int] = {}
     for ticket in candidates:
         wait = ticket.operation.wait
