@@ -36,7 +36,7 @@ def leaves_with_groups(error: BaseException) -> Iterator[Leaf]:
 
 
 @dataclass(slots=True)
-class _Trail:
+class _Findings:
     """What the search has found along one chain of `__cause__` and `__context__`."""
 
     step_failures: list[StepFailure] = field(default_factory=list[StepFailure])
@@ -44,13 +44,8 @@ class _Trail:
         default_factory=list[BaseException | None]
     )
     """What was being handled when each exception of the chain was raised."""
-    has_other_source: bool = False
+    has_non_step_cause: bool = False
     """Whether the chain has reached an error such as WaitTimeout, or an interruption."""
-
-    @property
-    def is_dead_end(self) -> bool:
-        """Whether the chain has revealed nothing about the source of the exception."""
-        return not self.step_failures and not self.has_other_source
 
 
 class CauseSearch:
@@ -64,66 +59,74 @@ class CauseSearch:
     """
 
     def __init__(self, received: Sequence[StepFailure], contexts: ExceptionContexts) -> None:
-        contexts.restore()
+        contexts.restore_original_contexts()
         self._received: Final = received
-        self._saved_exceptions: Final = contexts.saved_exceptions
+        self._asyncio_exceptions: Final = contexts.asyncio_exceptions
         self._failures_by_error_id: Final = _index_by_error(received)
 
     def causes_of(self, leaf: Leaf) -> list[StepFailure]:
-        """Return the nearest step failures in an exception's `__cause__` and `__context__` chain.
+        """Return the nearest step failures that have led to the exception `leaf.error`.
 
-        The handler of a failed step may `raise Declined from other`, where `other` leads to no
-        step. The search then falls back on the exceptions that were being handled at the time.
+        First follow the exception's own `__cause__` and `__context__`. That may find nothing,
+        as when the handler of a failed step does `raise Declined from unrelated`. The search then
+        starts again from each exception that was being handled at the time.
         """
-        # This is a stack, so the handlers around the outermost group are tried last.
-        fallbacks = [group.__context__ for group in reversed(leaf.enclosing_groups)]
         visited_ids: set[int] = set()
-        trail = self._trace_back([leaf.error], visited_ids)
-        fallbacks += trail.handled_exceptions
-        while trail.is_dead_end and fallbacks:
-            handled = fallbacks.pop()
-            if handled is not None and not _is_interruption(handled):
-                trail = self._trace_back(leaves(handled), visited_ids)
-                fallbacks += trail.handled_exceptions
-        return trail.step_failures
+        handled_around_groups = [group.__context__ for group in reversed(leaf.enclosing_groups)]
+        # The last item is searched first, so the search moves outwards from `leaf.error`.
+        starting_points = [*_ordinary_errors(handled_around_groups), leaf.error]
+        while starting_points:
+            findings = self._follow_chain(starting_points.pop(), visited_ids)
+            if findings.step_failures or findings.has_non_step_cause:
+                return findings.step_failures
+            starting_points += _ordinary_errors(findings.handled_exceptions)
+        return []
 
     def recorded_causes_of_failed_subtasks(self) -> list[StepFailure]:
         """Return the recorded failures that have ended a subtask, directly or through a handler."""
         causes: list[StepFailure] = []
-        for saved in self._saved_exceptions:
-            if _is_interruption(saved.error):  # For example, it was cancelled, and has not failed.
-                continue
-            for leaf in leaves_with_groups(saved.error):
-                causes += self.causes_of(leaf)
+        for exception in self._asyncio_exceptions:
+            has_subtask_failed = not _is_interruption(exception.error)  # A cancelled one has not.
+            if has_subtask_failed:
+                for leaf in leaves_with_groups(exception.error):
+                    causes += self.causes_of(leaf)
         return [cause for cause in causes if cause.is_recorded]
 
-    def _trace_back(self, pending: list[BaseException], visited_ids: set[int]) -> _Trail:
-        """Follow each `pending` exception back to its source, and add the path to `visited_ids`.
+    def _follow_chain(self, start: BaseException, visited_ids: set[int]) -> _Findings:
+        """Follow `__cause__` and `__context__` from `start` back to failed or cancelled steps.
 
         If the handler of the failed step "pay" has raised `Declined`, this goes from `Declined` to
-        the step's exception, and returns a trail with the failure of "pay".
+        the step's exception, and finds the failure of "pay".
+
+        Args:
+            visited_ids: The exceptions to skip, as a chain may be a cycle. This adds to the set.
         """
-        trail = _Trail()
+        findings = _Findings()
+        pending = leaves(start)
         while pending:
             error = pending.pop()
             if id(error) in visited_ids:
                 continue
             visited_ids.add(id(error))
             if self._is_raised_by_failed_step(error):
-                trail.step_failures += self._failures_with_error(error)
-            elif isinstance(error, asyncio.CancelledError):
-                trail.step_failures += self._operations_cancelled_with(error)
-            else:  # Other code has raised it, so continue with the exception that led to it.
-                handled = handled_exception(error, self._received, self._saved_exceptions)
-                if (predecessor := _predecessor_of(error, handled)) is not None:
-                    pending += leaves(predecessor)
-                    trail.handled_exceptions.append(handled)
-            if _is_interruption(error) or isinstance(error, _OPERATION_ERRORS):
-                trail.has_other_source = True
-        return trail
+                findings.step_failures += self._failures_with_error(error)
+                continue
+            if isinstance(error, asyncio.CancelledError):
+                findings.step_failures += self._operations_cancelled_with(error)
+            else:  # No step has raised `error`, so continue with the exception that led to it.
+                context = handled_exception(error, self._received, self._asyncio_exceptions)
+                if (cause_or_context := _predecessor_of(error, context)) is not None:
+                    pending += leaves(cause_or_context)
+                    findings.handled_exceptions.append(context)
+            if _can_occur_without_failed_step(error):
+                findings.has_non_step_cause = True
+        return findings
 
     def _failures_with_error(self, error: BaseException) -> list[StepFailure]:
-        """Return the failure that raised this very object, then those of the steps around it."""
+        """Return the failures of the steps that have raised this very object, innermost first.
+
+        There are several if a step has let the exception of a nested step propagate.
+        """
         return self._failures_by_error_id.get(id(error), [])
 
     def _is_raised_by_failed_step(self, error: BaseException) -> bool:
@@ -138,34 +141,41 @@ class CauseSearch:
         CancelledError propagates.
         """
         failures_with_error = self._failures_with_error(error)
-        if not failures_with_error:  # No operation has raised it, but `gather` or a TaskGroup.
-            return self._latest_uncaught_cancellations()
+        if not failures_with_error:  # `gather` or a TaskGroup has created this CancelledError.
+            return self._cancellations_by_latest_timeout()
         innermost_failure = failures_with_error[0]
         if _is_uncaught_cancellation(innermost_failure):  # Other subtasks may be cancelled too.
             return self._cancelled_by_same_timeout(innermost_failure)
-        return list(failures_with_error)  # Its asyncio task caught it, so no other was affected.
+        # The cancellation was caught inside its asyncio task, so it has affected no other subtask.
+        return list(failures_with_error)
 
-    def _latest_uncaught_cancellations(self) -> list[StepFailure]:
-        """Return the latest cancellation that ended an asyncio task, and those of its timeout."""
+    def _cancellations_by_latest_timeout(self) -> list[StepFailure]:
+        """Return the failures of all operations that the latest timeout around subtasks cancelled.
+
+        Such a timeout is recognized by a cancellation that has ended its asyncio task.
+        """
         for failure in reversed(self._received):
             if _is_uncaught_cancellation(failure):
                 return self._cancelled_by_same_timeout(failure)
         return []
 
-    def _cancelled_by_same_timeout(self, last: StepFailure) -> list[StepFailure]:
-        """Return `last` and the earlier cancellations by the same timeout, newest first.
+    def _cancelled_by_same_timeout(self, last_cancellation: StepFailure) -> list[StepFailure]:
+        """Return a cancellation and the earlier cancellations by the same timeout, newest first.
 
-        Those have consecutive positions, because the task received no other outcome between them.
+        A timeout around `gather` cancels several operations. The task receives no other outcome
+        between these cancellations, so their positions are consecutive.
         """
-        failures_up_to_last = self._received[: self._received.index(last) + 1]
+        failures_up_to_last = self._received[: self._received.index(last_cancellation) + 1]
         cancellations: list[StepFailure] = []
-        expected_position = last.stored.position
+        expected_position = last_cancellation.stored.position
         for failure in reversed(failures_up_to_last):
             if failure.stored.position != expected_position or not failure.is_cancellation:
                 break
             cancellations.append(failure)
-            if failure.operation.is_cancelled_by_timer:
-                break  # The timeout hit this one first, so earlier failures are unrelated.
+            # Of the operations that one timeout cancels, only the first gets this flag.
+            is_first_of_timeout = failure.operation.is_cancelled_by_timer
+            if is_first_of_timeout:
+                break
             expected_position -= 1
         return cancellations
 
@@ -173,8 +183,8 @@ class CauseSearch:
 def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailure]]:
     """Map the id of each exception, including those in groups, to the failures that raised it.
 
-    If the step "order" calls the step "pay" and lets its exception through, that maps to both
-    failures. If two unrelated steps raise the same object, it maps only to the later failure.
+    If the step "order" lets the exception of its nested step "pay" propagate, the id maps to both
+    failures. If two unrelated steps raise the same object, the id maps only to the later failure.
     """
     index: dict[int, list[StepFailure]] = {}
     for failure in received:
@@ -189,8 +199,18 @@ def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailu
 
 
 def _is_interruption(error: BaseException) -> bool:
-    """Return whether it is no ordinary error, but for example CancelledError or SystemExit."""
+    """Return whether `error` is, for example, CancelledError or SystemExit."""
     return not isinstance(error, Exception)
+
+
+def _ordinary_errors(exceptions: Sequence[BaseException | None]) -> list[BaseException]:
+    """Return `exceptions` without None, and without interruptions such as CancelledError."""
+    return [error for error in exceptions if error is not None and not _is_interruption(error)]
+
+
+def _can_occur_without_failed_step(error: BaseException) -> bool:
+    """Return whether an exception has a cause of its own, as WaitTimeout and SystemExit do."""
+    return _is_interruption(error) or isinstance(error, _OPERATION_ERRORS)
 
 
 def _is_uncaught_cancellation(failure: StepFailure) -> bool:
@@ -200,10 +220,10 @@ def _is_uncaught_cancellation(failure: StepFailure) -> bool:
 
 
 def _predecessor_of(error: BaseException, context: BaseException | None) -> BaseException | None:
-    """Return the exception that has led to `error`: its `__cause__`, or else `context`.
+    """Return the exception that has led to `error`: its `__cause__`, or else its `context`.
 
-    An error of an operation has none. Suppose that the handler of the failed step "pay" waits for a
-    signal, and gets WaitTimeout. If that counted as the failure of "pay", the retry could run "pay"
-    again, succeed, and never finish the handler.
+    Return None for an error that raftq raises from an operation, such as WaitTimeout. Suppose that
+    the handler of the failed step "pay" gets WaitTimeout. If the timeout counted as the failure of
+    "pay", the retry could run "pay" again, succeed, and never finish the handler.
     """
     return None if isinstance(error, _OPERATION_ERRORS) else error.__cause__ or context

@@ -15,14 +15,14 @@ from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors.frozen import set_context
 
 
-class SavedException(NamedTuple):
+class AsyncioException(NamedTuple):
     """An exception that has ended an asyncio task, or the cancellation of an operation."""
 
     error: BaseException
     original_context: BaseException | None
     """Its `__context__` when it ended the asyncio task. It is None for a cancelled operation."""
     waiting_frames: list[FrameType]
-    """The frames that were waiting for it. A TaskGroup or a timeout raises another one in them."""
+    """The frames in which a TaskGroup or a timeout may raise another exception in its place."""
 
 
 class ExceptionContexts:
@@ -30,23 +30,24 @@ class ExceptionContexts:
 
     def __init__(self) -> None:
         self._watched_tasks: Final[set[asyncio.Task[Any]]] = set()
-        self.saved_exceptions: Final[list[SavedException]] = []
-        """Those of the whole run, in order. A handler may have caught them instead of a failure."""
+        self.asyncio_exceptions: Final[list[AsyncioException]] = []
+        """The exceptions that have ended asyncio tasks or cancelled operations, oldest first."""
 
     def save_cancellation(self, error: BaseException) -> None:
         """Save the cancellation of an operation, with the frames that are awaiting it."""
-        saved = SavedException(error, original_context=None, waiting_frames=calling_frames())
-        self.saved_exceptions.append(saved)
+        saved = AsyncioException(error, original_context=None, waiting_frames=calling_frames())
+        self.asyncio_exceptions.append(saved)
 
     def save_exception_when_done(self, task: asyncio.Task[Any]) -> None:
         """Arrange to save the exception of an asyncio task, if it ends with one."""
         if task in self._watched_tasks:
             return
         self._watched_tasks.add(task)
-        # The new callback must precede the one that wakes a coroutine which awaits `task`, and so
-        # may overwrite `__context__`. asyncio only appends, so remove and re-add the others.
+        # Waking a coroutine that awaits `task` may overwrite the exception's `__context__`, so our
+        # callback must be first. asyncio only appends, so remove and re-add the other callbacks.
         other_callbacks = asyncio_internals.done_callbacks(task)
-        save_exception = partial(self._save_exception_if_any, asyncio_internals.group_parent(task))
+        task_group_owner = asyncio_internals.group_parent(task)
+        save_exception = partial(self._save_exception_if_any, task_group_owner)
         for callback, _ in other_callbacks:
             task.remove_done_callback(callback)
         task.add_done_callback(save_exception, context=Context())
@@ -54,26 +55,36 @@ class ExceptionContexts:
             task.add_done_callback(callback, context=context_variables)
 
     def _save_exception_if_any(
-        self, group_parent: asyncio.Task[Any] | None, task: asyncio.Task[Any]
+        self, task_group_owner: asyncio.Task[Any] | None, task: asyncio.Task[Any]
     ) -> None:
         """Save the exception of a finished asyncio task, before Python overwrites its context.
 
-        `group_parent` is the asyncio task that is in the `async with` block of its TaskGroup, if
-        any. That receives an ExceptionGroup instead, so its frames are kept to link the two later.
+        Args:
+            task_group_owner: If `task` is in a TaskGroup, the asyncio task that has entered it.
         """
-        if (error := asyncio_internals.peek_exception(task)) is not None:
-            frames = () if group_parent is None else asyncio_internals.waiting_frames(group_parent)
-            self.saved_exceptions.append(SavedException(error, error.__context__, list(frames)))
+        error = asyncio_internals.peek_exception(task)
+        if error is None:
+            return
+        owner_frames: list[FrameType] = []
+        if task_group_owner is not None:
+            # The owner receives a new ExceptionGroup, so the traceback of `error` will lack the
+            # owner's frames. They are needed to find the `except*` block that handles `error`.
+            owner_frames = list(asyncio_internals.waiting_frames(task_group_owner))
+        self.asyncio_exceptions.append(
+            AsyncioException(error, original_context=error.__context__, waiting_frames=owner_frames)
+        )
 
-    def restore(self) -> None:
-        """Undo Python's overwriting of `__context__` in exceptions that have left asyncio tasks.
+    def restore_original_contexts(self) -> None:
+        """Give each exception the `__context__` with which it first left an asyncio task.
 
-        An exception that has passed through several of them gets the earliest context that it had.
+        If `await subtask` raises inside an `except` block, Python overwrites the `__context__` of
+        the subtask's exception with the exception that this block is handling.
         """
-        for saved in reversed(self.saved_exceptions):  # The earliest entry is applied last.
-            # If it had no context, then nothing was overwritten, so it keeps its current one.
+        # An exception may have left several asyncio tasks. Apply its oldest entry last, so it wins.
+        for saved in reversed(self.asyncio_exceptions):
+            # An exception that had no original context keeps its current context.
             set_context(saved.error, saved.original_context or saved.error.__context__)
 
     def clear(self) -> None:
         self._watched_tasks.clear()
-        self.saved_exceptions.clear()
+        self.asyncio_exceptions.clear()

@@ -18,7 +18,7 @@ from raftq.app.durable.failures.exceptions.reader import read_error
 from raftq.app.durable.failures.exceptions.unstored import (
     MissingClass,
     OnUnstored,
-    Origin,
+    ValuePath,
     internal_access,
 )
 from raftq.app.durable.failures.exceptions.writer import Detail, ErrorWriter
@@ -26,7 +26,7 @@ from raftq.app.durable.failures.exceptions.writer import Detail, ErrorWriter
 RECORD_BYTES_MAX: Final = 16 * 1024
 _UNCOMPRESSED_BYTES_MAX: Final = 4 * 1024 * 1024
 _ONLY_CLASS: Final = Detail(object_depth_max=0, string_length_max=0, items_max=0)
-_DETAILS: Final = (
+_DETAIL_LEVELS: Final = (
     Detail(object_depth_max=3, string_length_max=64 * 1024, items_max=1_000),
     Detail(object_depth_max=3, string_length_max=8 * 1024, items_max=200),
     Detail(object_depth_max=2, string_length_max=2 * 1024, items_max=50),
@@ -38,18 +38,20 @@ _decoder: Final = msgspec.msgpack.Decoder(Error)
 
 
 def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
-    """Return a record of at most RECORD_BYTES_MAX bytes. This never raises an `Exception`.
+    """Serialize an exception in at most RECORD_BYTES_MAX bytes. This never raises an `Exception`.
 
     It tries ever lower levels of detail until one fits. If none does, the record is empty, which
     `rebuild` reports as unreadable.
 
     Args:
-        only_class: Keep only numbers and classes, including those of causes and group members.
+        only_class: Use the lowest level of detail at once. That level keeps the classes of the
+            exception and its causes, and small attributes such as `errno = 2`, but no text.
     """
-    for detail in (_ONLY_CLASS,) if only_class else _DETAILS:
+    detail_levels = (_ONLY_CLASS,) if only_class else _DETAIL_LEVELS
+    for detail in detail_levels:
         # `error` may itself come from a replay. Touching its missing parts must not end the run.
         with suppress(Exception), internal_access():
-            uncompressed = msgspec.msgpack.encode(ErrorWriter(detail).convert(error))
+            uncompressed = msgspec.msgpack.encode(ErrorWriter(detail).encode_error(error))
             if len(uncompressed) <= _UNCOMPRESSED_BYTES_MAX:
                 record = zlib.compress(uncompressed)
                 if len(record) <= RECORD_BYTES_MAX:
@@ -77,7 +79,7 @@ def rebuild(
         name_to_report = str(class_name)
         short_name = class_name.qualname.rpartition(".")[2]
         try:
-            return read_error(error, Origin(short_name, on_unstored, on_missing_class))
+            return read_error(error, ValuePath(short_name, on_unstored, on_missing_class))
         except MissingClass as missing:  # The exception's own class, or that of a group's member.
             name_to_report = str(missing)
             on_missing_class(name_to_report)

@@ -45,7 +45,7 @@ class StepFailure:
     note: Note
     is_recorded: bool
     """Whether every replay raises it. Until then, a crash lets the step run again."""
-    number: int = 0
+    sequence_number: int = 0
     """How many failures the task had received before this one."""
     asyncio_task: asyncio.Task[Any] | None = None
     """The asyncio task that received it."""
@@ -76,7 +76,7 @@ class Failures:
         self.received: Final[list[StepFailure]] = []
         """The held and the recorded failures, in the order in which the task received them."""
         self.next_failure_number = 0
-        """The number of the next failure. Unlike `received`, it also counts dropped failures."""
+        """The next `sequence_number`. Unlike `received`, this also counts dropped failures."""
         self._recent_errors: Final = deque[BaseException](maxlen=_RECENT_ERRORS_MAX)
         """Kept to drop their tracebacks later. `received` lacks retried and dropped failures."""
         self.period_by_position: Final[dict[int, tuple[float, float]]] = {}
@@ -93,15 +93,15 @@ class Failures:
         Raises:
             InvalidStep: The task has reached its limit of failures.
         """
-        self.drop_nested(operation)  # This failure replaces those of the steps nested in it.
+        self.drop_nested(operation)  # This failure replaces the held failures of nested steps.
         with self._lock:
-            if self._is_full:
-                # This frees a slot, so that a loop that polls one step can continue. It loses only
-                # its count of calls.
+            if self._has_reached_failure_limit:
+                # A loop may poll one step until it succeeds. Let the new failure replace the step's
+                # previous failure, so that the limit does not end such a loop.
                 self._drop_latest_held_failure_if_any(operation.name)
             stored = self.register_failure(operation, operation.position, error, note)
             failure = StepFailure(operation, error, stored, note, is_recorded=False)
-            self._add_received(failure)
+            self._append_to_received(failure)  # `received` lists all failures, recorded or not.
             self._held.append(failure)
 
     def _drop_latest_held_failure_if_any(self, step_name: str) -> None:
@@ -114,15 +114,15 @@ class Failures:
         """Add the failure that a replay has raised again from an operation's record."""
         failure = StepFailure(operation, error, record.failure, record.note, is_recorded=True)
         with self._lock:
-            self._add_received(failure)
+            self._append_to_received(failure)
 
-    def _add_received(self, failure: StepFailure) -> None:
+    def _append_to_received(self, failure: StepFailure) -> None:
         """Append a failure to `received`, and save what links a later exception back to it."""
         operation = failure.operation
-        failure.number = self.next_failure_number
+        failure.sequence_number = self.next_failure_number
         failure.asyncio_task = operation.asyncio_task
         self.received.append(failure)
-        self.next_failure_number += 1  # It can exceed `len(received)`, as failures may be dropped.
+        self.next_failure_number += 1  # `len(received)` would not count dropped failures.
         # A timeout or `gather` may replace the exception, or overwrite its `__context__`.
         if failure.is_cancellation:
             self._exception_contexts.save_cancellation(failure.error)
@@ -148,7 +148,7 @@ class Failures:
             InvalidStep: The task has reached its limit of failures.
         """
         with self._lock:
-            if self._is_full:
+            if self._has_reached_failure_limit:
                 raise InvalidStep(
                     f"step {operation.name!r} failed, and a task can record "
                     f"{limits.STEP_FAILURES_MAX} failures: continue with run.again"
@@ -184,7 +184,7 @@ class Failures:
             )
 
     @property
-    def _is_full(self) -> bool:
+    def _has_reached_failure_limit(self) -> bool:
         return self._stored_count >= limits.STEP_FAILURES_MAX
 
     def held(self) -> list[StepFailure]:
@@ -195,14 +195,14 @@ class Failures:
         """Return the held failures that the task may have acted on by calling an operation.
 
         If the task catches the failure of "pay" and then calls "refund", the result for "refund"
-        includes that failure.
+        includes the failure of "pay".
         """
         # A failure inside another, concurrent step is not visible to this operation.
         visible_scopes = _enclosing_scopes(operation)
         return [
             failure
             for failure in self.held()
-            if failure.number < operation.failure_count_at_call
+            if failure.sequence_number < operation.failure_count_at_call
             and failure.operation.enclosing_step in visible_scopes
         ]
 
@@ -214,7 +214,7 @@ class Failures:
             self._held = [failure for failure in self._held if not failure.is_recorded]
 
     def drop_nested(self, outer: DurableOperation) -> None:
-        """Drop the held failures inside a step that has ended. Its own outcome replaces them."""
+        """Drop the held failures of the steps nested in `outer`, whose outcome replaces them."""
         if self._held:
             with self._lock:
                 self._drop(

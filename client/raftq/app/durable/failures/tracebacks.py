@@ -12,34 +12,40 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Final
 
-from raftq.app.durable.failures.contexts import SavedException
+from raftq.app.durable.failures.contexts import AsyncioException
 from raftq.app.durable.failures.received import StepFailure
 from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors.groups import leaves
 
 
 def handled_exception(
-    error: BaseException, received: Sequence[StepFailure], saved: Sequence[SavedException]
+    error: BaseException,
+    step_failures: Sequence[StepFailure],
+    asyncio_exceptions: Sequence[AsyncioException],
 ) -> BaseException | None:
-    """Return the exception that was being handled when `error` was raised.
+    """Return the exception in whose `except` block `error` was raised.
 
-    That is usually `error.__context__`. But if a handler of A awaits a coroutine, which catches B
-    from an asyncio task and raises `error`, Python sets the context to A. This returns B, which it
-    finds by comparing tracebacks.
+    That is usually `error.__context__`. But Python may overwrite the context after a timeout or a
+    failed asyncio task, with the exception of an outer `except` block. Tracebacks show the truth.
 
     Args:
-        received: The failures of operations in this run, oldest first.
-        saved: The exceptions that ended asyncio tasks or cancelled operations, oldest first.
+        step_failures: The failures of operations in this run, oldest first.
+        asyncio_exceptions: What has ended asyncio tasks or cancelled operations, oldest first.
     """
     context = error.__context__
-    if context is None or not received:  # The search for a failed step has nothing to find.
+    if context is None:
+        return None
+    if not step_failures:  # A wrong context matters only if it can hide the failure of a step.
         return context
-    newest_failures = list(reversed(received))
-    if is_from_timeout(error):
-        return _cancellation_behind_timeout(error, context, newest_failures)
+    failures_newest_first = list(reversed(step_failures))
+    if is_from_timeout(error):  # `asyncio.timeout` raises while it handles a CancelledError.
+        return _cancellation_behind_timeout(error, context, failures_newest_first)
     # `error` cannot have been raised in a handler of itself, or of a group that contains it.
-    newest_saved = [other for other in reversed(saved) if error not in leaves(other.error)]
-    return _Handler(error, context, newest_saved).caught_exception(newest_failures)
+    others_newest_first = [
+        other for other in reversed(asyncio_exceptions) if error not in leaves(other.error)
+    ]
+    handler = _Handler(error, context, failures_newest_first, others_newest_first)
+    return handler.infer_original_exception()
 
 
 def is_from_timeout(error: BaseException) -> bool:
@@ -48,18 +54,23 @@ def is_from_timeout(error: BaseException) -> bool:
 
 
 def _cancellation_behind_timeout(
-    timeout_error: BaseException, context: BaseException, newest_failures: Sequence[StepFailure]
+    timeout_error: BaseException,
+    timeout_context: BaseException,
+    failures_newest_first: Sequence[StepFailure],
 ) -> asyncio.CancelledError:
     """Return the CancelledError that `asyncio.timeout` has turned into `timeout_error`.
 
-    It has travelled up to the `async with` block, where `timeout_error` begins, so it shares the
-    deepest frame with that. `context`, the `__context__` of `timeout_error`, wins a tie.
+    The tracebacks of both exceptions include the frame with `async with asyncio.timeout(…)`.
+
+    Args:
+        timeout_context: `timeout_error.__context__`, which Python may have overwritten.
     """
-    cancellations = [failure.error for failure in newest_failures if failure.is_cancellation]
-    closest = _Traceback(timeout_error).error_sharing_deepest_frame([context, *cancellations])
-    if isinstance(closest, asyncio.CancelledError):
-        return closest
-    # The real one is lost, but a timeout always follows a cancellation, so create an equivalent.
+    cancellations = [failure.error for failure in failures_newest_first if failure.is_cancellation]
+    candidates_by_priority = [timeout_context, *cancellations]
+    best_match = _Traceback(timeout_error).best_match(candidates_by_priority)
+    if isinstance(best_match, asyncio.CancelledError):
+        return best_match
+    # The real CancelledError is lost, but a timeout always follows one, so create an equivalent.
     return asyncio.CancelledError()
 
 
@@ -71,61 +82,89 @@ class _Handler:
     that the error shares with an earlier exception, or with the code that was waiting for one.
 
     Args:
-        error: The exception that the handler has raised.
-        context: The `__context__` of `error`, which may be wrong.
-        newest_saved: The exceptions that ended asyncio tasks or cancelled operations, newest first.
+        raised: The exception that the handler has raised.
+        context: `raised.__context__`, which Python may have overwritten.
+        step_failures: The failures of operations in this run, newest first.
+        asyncio_exceptions: What has ended asyncio tasks or cancelled operations, newest first.
     """
 
     def __init__(
-        self, error: BaseException, context: BaseException, newest_saved: Sequence[SavedException]
+        self,
+        raised: BaseException,
+        context: BaseException,
+        step_failures: Sequence[StepFailure],
+        asyncio_exceptions: Sequence[AsyncioException],
     ) -> None:
-        self._error_traceback: Final = _Traceback(error)
-        self._error_context: Final = context
-        self._newest_saved: Final = newest_saved
+        self._raised_traceback: Final = _Traceback(raised)
+        self._reported_context: Final = context
+        self._failures_newest_first: Final = step_failures
+        self._asyncio_exceptions: Final = asyncio_exceptions
         earlier_stacks = [_frames_of(context)]
-        for saved in newest_saved:
-            earlier_stacks += [_frames_of(saved.error), saved.waiting_frames]
-        self._stack: Final = max(earlier_stacks, key=self._error_traceback.shared_depth)
+        for earlier in asyncio_exceptions:
+            earlier_stacks += [_frames_of(earlier.error), earlier.waiting_frames]
+        self._handler_stack: Final = max(earlier_stacks, key=self._raised_traceback.shared_depth)
         """The earlier stack that includes the handler's frame."""
+        self._handler_depth: Final = self._raised_traceback.shared_depth(self._handler_stack)
 
-    def caught_exception(self, newest_failures: Sequence[StepFailure]) -> BaseException:
-        """Return the exception that this `except` block has caught."""
-        if (caught := self._caught_directly(newest_failures)) is not None:
+    def infer_original_exception(self) -> BaseException:
+        """Return the exception that has led the task into this `except` block.
+
+        After a TaskGroup, the result is a new ExceptionGroup with the errors of its subtasks. After
+        a timeout, the result is the exception that the TimeoutError has replaced.
+        """
+        if (caught := self._exception_caught_directly()) is not None:
             return caught
-        # No known exception got here, so a TaskGroup or a timeout has raised one in its place.
+        # No known exception has reached the handler, so a TaskGroup or a timeout has replaced it.
         if group_members := self._errors_of_awaited_task_group():
             return BaseExceptionGroup("", group_members)
-        # A timeout replaces a CancelledError, so those are candidates too.
-        candidates = self._known_errors(newest_failures)
-        return self._error_traceback.error_sharing_deepest_frame(candidates)
+        return self._exception_replaced_by_timeout()
 
-    def _caught_directly(self, newest_failures: Sequence[StepFailure]) -> BaseException | None:
-        """Return the known exception that has itself propagated to this handler, if any has."""
-        if self._was_reached_by(self._error_context):
-            # `__context__` is plausible, so only doubt it for failures that a cancellation has
-            # followed. That may be a timeout around subtasks, which leaves no frames to compare.
-            newest_failures = _without_failures_after_last_cancellation(newest_failures)
-        known_errors = self._known_errors(newest_failures)
-        rivals = [error for error in known_errors if not isinstance(error, asyncio.CancelledError)]
-        closest = self._error_traceback.error_sharing_deepest_frame([self._error_context, *rivals])
-        return closest if self._was_reached_by(closest) else None
+    def _exception_caught_directly(self) -> BaseException | None:
+        """Return the earlier exception that has itself propagated to this `except` block, if any.
+
+        Python's `__context__` is the answer, unless another traceback matches better.
+        """
+        other_errors = self._asyncio_and_step_errors(self._failures_that_may_override_context())
+        non_cancellations = [
+            error for error in other_errors if not isinstance(error, asyncio.CancelledError)
+        ]
+        best_match = self._raised_traceback.best_match([self._reported_context, *non_cancellations])
+        return best_match if self._has_propagated_to_handler(best_match) else None
+
+    def _failures_that_may_override_context(self) -> Sequence[StepFailure]:
+        """Return the step failures that this block may have caught instead of `__context__`."""
+        if not self._has_propagated_to_handler(self._reported_context):
+            return self._failures_newest_first  # `__context__` is certainly wrong.
+        # `__context__` looks right. But a timeout around subtasks overwrites it without leaving
+        # frames to compare, so the failures from before a cancellation remain candidates.
+        return _last_cancellation_and_older_failures(self._failures_newest_first)
 
     def _errors_of_awaited_task_group(self) -> list[BaseException]:
-        """Return the exceptions for which the handler's frame was waiting, as in a TaskGroup."""
-        return [saved.error for saved in self._newest_saved if saved.waiting_frames == self._stack]
+        """Return the exceptions of the subtasks whose TaskGroup this handler's code has awaited."""
+        return [
+            exception.error
+            for exception in self._asyncio_exceptions
+            if exception.waiting_frames == self._handler_stack
+        ]
 
-    def _known_errors(self, failures: Sequence[StepFailure]) -> list[BaseException]:
-        """Return the exceptions that the handler may have caught, in order of preference."""
-        saved_errors = [saved.error for saved in self._newest_saved]
-        return saved_errors + [failure.error for failure in failures]
+    def _exception_replaced_by_timeout(self) -> BaseException:
+        """Return the exception, usually a CancelledError, that a timeout hid from this block."""
+        errors_and_cancellations = self._asyncio_and_step_errors(self._failures_newest_first)
+        return self._raised_traceback.best_match(errors_and_cancellations)
 
-    def _was_reached_by(self, exception: BaseException) -> bool:
-        """Return whether an exception has propagated as far as the handler's frame."""
-        handler_depth = self._error_traceback.shared_depth(self._stack)
-        return self._error_traceback.shared_depth(_frames_of(exception)) >= handler_depth
+    def _asyncio_and_step_errors(self, step_failures: Sequence[StepFailure]) -> list[BaseException]:
+        """Return what has ended asyncio tasks or cancelled operations, then the steps' errors."""
+        asyncio_errors = [exception.error for exception in self._asyncio_exceptions]
+        return asyncio_errors + [failure.error for failure in step_failures]
+
+    def _has_propagated_to_handler(self, exception: BaseException) -> bool:
+        """Return whether an exception's traceback includes the frame of this `except` block."""
+        # Depth 0 is the outermost frame. An exception that missed the handler shares only callers.
+        exception_depth = self._raised_traceback.shared_depth(_frames_of(exception))
+        return exception_depth >= self._handler_depth
 
 
-def _without_failures_after_last_cancellation(
+def _last_cancellation_and_older_failures(
     newest_first: Sequence[StepFailure],
 ) -> list[StepFailure]:
     """Return the last cancellation and the older failures, or nothing if none is a cancellation."""
@@ -143,9 +182,12 @@ class _Traceback:
         """Return the depth of the deepest of `frames` in this traceback, or -1 if none is in it."""
         return max([self._depth_by_frame.get(frame, -1) for frame in frames], default=-1)
 
-    def error_sharing_deepest_frame(self, errors: Sequence[BaseException]) -> BaseException:
-        """Return the error that shares the deepest frame with this one. The first wins a tie."""
-        return max(errors, key=lambda error: self.shared_depth(_frames_of(error)))
+    def best_match(self, candidates: Sequence[BaseException]) -> BaseException:
+        """Return the candidate whose traceback shares the deepest frame with this traceback.
+
+        If several candidates share that frame, return the first of them.
+        """
+        return max(candidates, key=lambda error: self.shared_depth(_frames_of(error)))
 
 
 def _frames_of(error: BaseException) -> list[FrameType]:

@@ -79,18 +79,24 @@ class Verdict:
         failures = {
             failure for failure, decision in self.decisions if decision not in _KEEPING_FAILURE
         }
-        return sorted(failures, key=lambda failure: failure.number)
+        return sorted(failures, key=lambda failure: failure.sequence_number)
 
     def withdrawals(self) -> Iterator[Withdrawal]:
-        """Yield the failures of the steps that run again, so that no replay raises them."""
+        """Yield the failures to withdraw, so that the next attempt runs their steps again.
+
+        A withdrawn failure is stored only to show that its step has started. So a failure is
+        yielded even if it has only been held in memory so far.
+        """
         for failure in self.failures_to_rerun():
-            for earlier_try in failure.operation.failed_tries:  # The task never received these.
+            for earlier_try in failure.operation.failed_tries:
+                # The task never received the failure of this try, so nothing can depend on it.
                 yield Withdrawal(earlier_try.failure, has_dependents=False)
-            # A held failure is withdrawn too, as that record shows that its step has started.
-            is_held_cancellation = failure.is_cancellation and not failure.is_recorded
-            if not is_held_cancellation:
-                # A failure is recorded only once a later operation may have acted on it.
-                yield Withdrawal(failure.stored, has_dependents=failure.is_recorded)
+            if failure.is_cancellation and not failure.is_recorded:
+                # No replay raises this cancellation anyway. Storing every one from a large
+                # TaskGroup could use up the task's limit of failures.
+                continue
+            # A failure is recorded only once a later operation may have acted on it.
+            yield Withdrawal(failure.stored, has_dependents=failure.is_recorded)
 
 
 def decide(
@@ -125,10 +131,12 @@ def decide(
 def _decision_for(failure: StepFailure, raised: BaseException, *, is_strict: bool) -> Decision:
     """Decide whether a failed step runs again.
 
-    `raised` has ended the attempt. It is the step's own exception, or one from a handler of that.
+    Args:
+        raised: The exception that has ended the attempt. Either the step itself has raised it, or
+            an `except` block that has caught the step's exception.
     """
     is_from_handler = raised not in leaves(failure.error)
-    if is_from_handler and isinstance(raised, RetryLater):  # It asks to repeat the step.
+    if is_from_handler and isinstance(raised, RetryLater):  # The handler wants a retry.
         return Decision.RERUN_STEP_UNCONDITIONALLY
     if not failure.is_recorded:  # No later operation has acted on the failure.
         return Decision.RERUN_STEP
@@ -146,7 +154,8 @@ def _strict_decision_for_recorded(failure: StepFailure, raised: BaseException) -
 
     The handler may have run a refund, so the step must stay failed.
     """
-    # `raise` or `raise … from error` gives up. An unrelated error, as in the refund, does not.
+    # A handler gives up with DoNotRetry, `raise` or `raise … from error`. Any other exception, such
+    # as a network error during the refund, only means that the handler must be retried.
     has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
     return Decision.END_TASK if has_given_up else Decision.RERUN_ONLY_HANDLER
 
@@ -169,40 +178,44 @@ def _is_raised_from(raised: BaseException, failure: StepFailure) -> bool:
 
 
 def _reports_cancellation(error: BaseException) -> bool:
-    """Return whether `gather`, a TaskGroup or a timeout may have raised it for a cancelled step."""
+    """Return whether `error` is how `gather`, a TaskGroup or a timeout reports a cancellation."""
     return isinstance(error, asyncio.CancelledError) or is_from_timeout(error)
 
 
 def _with_consequences(
     failures_to_rerun: Sequence[StepFailure], received: Sequence[StepFailure]
 ) -> list[StepFailure]:
-    """Return the failures whose steps run again, together with those that followed from them.
+    """Return the failures whose steps run again, and the failures that have followed from them.
 
     Suppose that "pay" fails in a TaskGroup, which then cancels "ship". If "pay" runs again, the
-    cancellation of "ship" must not be replayed, and neither must a later failure of "pay". Both
-    lists are in the order in which the task received the failures.
+    cancellation of "ship" must not be replayed, and neither must a later failure of "pay".
+
+    Both arguments are sorted by `sequence_number`, the order in which the task received failures.
     """
     if not failures_to_rerun:
         return []
-    first_number_by_step: dict[str, int] = {}
+    first_rerun_by_step: dict[str, StepFailure] = {}
     for failure in failures_to_rerun:
-        first_number_by_step.setdefault(failure.stored.name, failure.number)
-    earliest_number = min(first_number_by_step.values())
+        first_rerun_by_step.setdefault(failure.stored.name, failure)
+    first_rerun = failures_to_rerun[0]
 
-    def is_of_rerun_step(failure: StepFailure) -> bool:
-        name = failure.stored.name
-        return name in first_number_by_step and failure.number >= first_number_by_step[name]
+    def is_same_or_later_failure_of_rerun_step(failure: StepFailure) -> bool:
+        first_of_step = first_rerun_by_step.get(failure.stored.name)
+        if first_of_step is None:
+            return False
+        return failure.sequence_number >= first_of_step.sequence_number
 
     def is_resulting_cancellation(failure: StepFailure) -> bool:
-        return failure.number > earliest_number and _is_cancelled_by_outcome(failure)
+        is_later = failure.sequence_number > first_rerun.sequence_number
+        return is_later and _is_cancelled_because_of_other_operation(failure)
 
     return [
         failure
         for failure in received
-        if is_of_rerun_step(failure) or is_resulting_cancellation(failure)
+        if is_same_or_later_failure_of_rerun_step(failure) or is_resulting_cancellation(failure)
     ]
 
 
-def _is_cancelled_by_outcome(failure: StepFailure) -> bool:
-    """Return whether the result of another operation, not a timer, has cancelled this one."""
+def _is_cancelled_because_of_other_operation(failure: StepFailure) -> bool:
+    """Return whether an operation was cancelled because another one ended, and not by a timer."""
     return failure.is_cancellation and not failure.operation.is_cancelled_by_timer

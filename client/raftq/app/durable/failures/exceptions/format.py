@@ -163,7 +163,7 @@ BUILTINS: Final[dict[type, Conversion]] = {
     timedelta: _as_fields(timedelta, "days seconds microseconds"),
     timezone: Conversion(lambda zone: list(zone.__getinitargs__()), lambda parts: timezone(*parts)),
 }
-CONTENT_COPIERS: Final[dict[type, Callable[[Any], object]]] = {
+COPIER_BY_BUILTIN_BASE: Final[dict[type, Callable[[Any], object]]] = {
     object: lambda _: None,
     SimpleNamespace: lambda _: None,
     int: int.__int__,
@@ -173,7 +173,7 @@ CONTENT_COPIERS: Final[dict[type, Callable[[Any], object]]] = {
     **{kind: partial(_elements, kind) for kind in (tuple, list, set, frozenset)},
     **{kind: partial(_items, kind) for kind in (dict, OrderedDict, defaultdict)},
 }
-"""The native bases that an `Instance` can have, and how to copy their content."""
+"""The built-in bases that an `Instance` can have, and how to copy, for example, a list's items."""
 _NOT_STATE: Final = frozenset({"__class__", "__dict__", "__weakref__", "__traceback__"})
 
 
@@ -191,13 +191,17 @@ def native_base(kind: type) -> Any:
 
 
 def is_plain_data(kind: type) -> bool:
-    """Return whether an instance can be rebuilt from its attributes and its base's content.
+    """Return whether a replay can rebuild an instance of `kind` by copying its data.
 
-    That excludes hidden native state, and a finalizer, which shows that it owns a resource.
+    That works for an ordinary class, and for a subclass of a built-in type such as `list` or `str`.
+    It does not work for a class such as `socket`, which has hidden state in C.
     """
     if kind is object:  # A bare `object()` has only its identity.
         return False
-    return native_base(kind) in CONTENT_COPIERS and not hasattr(kind, "__del__")
+    if native_base(kind) not in COPIER_BY_BUILTIN_BASE:
+        return False
+    owns_resource = hasattr(kind, "__del__")
+    return not owns_resource
 
 
 def is_plain_struct(kind: type) -> bool:

@@ -22,9 +22,14 @@ def calling_modules() -> list[str]:
     return [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe(1))]
 
 
-def calling_package() -> str:
-    """Return the top-level package of the code that has called the caller."""
-    return str(sys._getframe(2).f_globals.get("__name__")).partition(".")[0]
+def calling_package(*, skipped_frames: int = 0) -> str:
+    """Return the top-level package of the code that has called the function which calls this.
+
+    Args:
+        skipped_frames: How many frames further up the stack to look.
+    """
+    frame = sys._getframe(2 + skipped_frames)
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def class_in_callers(kinds: list[type]) -> type | None:

@@ -77,18 +77,29 @@ def find_classes(name: ClassName) -> list[type]:
 
 
 def _search_all_classes(name: ClassName) -> list[type]:
-    """Return the classes to use for `name`, from all that have its module and qualified name."""
+    """Search all loaded classes for a recorded name, and return the classes to rebuild it with."""
     path = _ClassPath(name.module, name.qualname)
     newest_first = [kind for kind in _classes_with_same_qualname(name) if _path_of(kind) == path]
     if len(newest_first) <= 1:
         return newest_first
     if name.is_from_class_statement:
-        # The statement has run several times, for example once in each attempt of a task.
-        # Prefer the copy that the running task has in a local variable to the newest one.
-        return [class_in_callers(newest_first) or newest_first[0]]
-    # For example, each boto3 session creates its own exceptions. The reader inherits from them all,
-    # to match any session's `except` clause. A class that another one inherits from is redundant.
-    return [kind for kind in newest_first if not _is_base_of_any(kind, newest_first)]
+        return [_class_used_by_running_task(newest_first)]
+    # A library has generated the classes, as each boto3 session does. The rebuilt exception must
+    # inherit from all of them, so that it matches the `except` clause of any session.
+    return _without_base_classes(newest_first)
+
+
+def _class_used_by_running_task(newest_first: list[type]) -> type:
+    """Choose among the classes that one `class` statement has created, for example once per run.
+
+    Prefer the class that the running task has in a local variable. Otherwise, take the newest.
+    """
+    return class_in_callers(newest_first) or newest_first[0]
+
+
+def _without_base_classes(kinds: list[type]) -> list[type]:
+    """Return `kinds` without each class from which another of them already inherits."""
+    return [kind for kind in kinds if not _is_base_of_any(kind, kinds)]
 
 
 def _is_base_of_any(kind: type, others: list[type]) -> bool:
@@ -154,7 +165,7 @@ def _classes_with_same_qualname(name: ClassName) -> list[type]:
 
 
 def _subclasses(root: type) -> Iterator[type]:
-    """Yield `root` and its descendants, newest first, without raftq's own stand-in classes."""
+    """Yield `root` and its descendants, newest first, without the classes that replays generate."""
     yield root
     subclasses: list[Any] = type.__subclasses__(root)
     for kind in reversed(subclasses):

@@ -1,8 +1,8 @@
 """Rebuilds an exception and the values that it refers to from their stored form.
 
-`Unstored` replaces a value that the record lacks, and reports any use under its `origin`, the path
-from the exception. An incomplete object gets a *stand-in*: a subclass whose *overrides* supply the
-attributes that the real class cannot.
+An `Unstored` placeholder replaces a value that the record lacks, and reports any use under the
+value's path from the exception. An incomplete object gets a generated *substitute class*, which
+supplies the attributes that the real class cannot.
 """
 
 import sys
@@ -12,7 +12,7 @@ from enum import Enum, Flag
 from types import MethodDescriptorType
 from typing import Any, Final, NamedTuple, cast
 
-from raftq.app.durable.failures.exceptions import format as stored
+from raftq.app.durable.failures.exceptions import format as stored_format
 from raftq.app.durable.failures.exceptions.format import Value
 from raftq.app.durable.failures.exceptions.loaded_classes import (
     ClassName,
@@ -21,76 +21,79 @@ from raftq.app.durable.failures.exceptions.loaded_classes import (
     may_have_moved,
 )
 from raftq.app.durable.failures.exceptions.unstored import (
+    CannotRebuild,
     MissingClass,
-    NotStorable,
-    Origin,
     Unstored,
-    is_missing,
-    stand_in_class,
+    ValuePath,
+    attributes_supplied_by,
+    create_substitute_class,
+    is_empty_placeholder,
 )
 
 _BUILTIN_FROM_PARTS: Final = {
-    kind.__name__: conversion.join for kind, conversion in stored.BUILTINS.items()
+    kind.__name__: conversion.join for kind, conversion in stored_format.BUILTINS.items()
 }
 
 
-def read_error(error: stored.Error, origin: Origin) -> BaseException:
-    """Rebuild an exception as an instance of its real class, or else of a stand-in class.
+def read_error(error: stored_format.Error, path: ValuePath) -> BaseException:
+    """Rebuild an exception as an instance of its real class, or else of a generated substitute.
 
-    A stand-in is a generated subclass. It is needed if the real class is not loaded, or if an
-    instance of it would behave differently from the original.
+    A substitute class is needed if the real class is not loaded, or if an instance of the real
+    class would behave differently from the original exception.
 
     Args:
-        origin: The path of this exception, under which a use of a missing part is reported.
+        path: The name, such as `HTTPError`, under which the use of a missing part is reported.
 
     Raises:
-        Exception: It cannot be rebuilt.
+        Exception: The exception cannot be rebuilt.
     """
-    classes = _loaded_classes(error.mro, origin)
-    parts = _read_parts(error, origin)
-    overrides = _overrides_for_stand_in(classes, parts)
-    # Several loaded classes may have the recorded name. Only a stand-in can be all of them at once.
-    if classes.real_class is not None and len(classes.bases) == 1 and not overrides:
+    classes = _loaded_classes(error.mro, path)
+    parts = _read_parts(error, path)
+    attributes_to_supply = _attributes_that_loaded_classes_lack(classes, parts)
+    # Several loaded classes may have the recorded name. Only a substitute can inherit from all.
+    if classes.real_class is not None and len(classes.bases) == 1 and not attributes_to_supply:
         rebuilt = parts.as_real_class(classes.real_class)
         if rebuilt is not None:
             return rebuilt
-    return parts.as_stand_in(classes.bases, classes.real_class, overrides)
+    return parts.as_substitute_class(classes, attributes_to_supply)
 
 
-def _read_parts(error: stored.Error, origin: Origin) -> _ErrorParts:
+def _read_parts(error: stored_format.Error, path: ValuePath) -> _ErrorParts:
     """Rebuild the values that a stored exception refers to, but not yet the exception itself."""
     return _ErrorParts(
         error,
-        origin,
-        attributes=_read_error_attributes(error, origin),
-        str_and_repr=_read_attributes(error.texts, origin),
+        path,
+        attributes=_read_error_attributes(error, path),
+        str_and_repr=_read_attributes(error.texts, path),
         group_members=[
-            read_error(member, origin.at(f".exceptions[{index}]"))
+            read_error(member, path.extended(f".exceptions[{index}]"))
             for index, member in enumerate(error.members)
         ],
-        pydantic_errors=_read_value(error.pydantic_errors, origin.at(".errors")),
+        pydantic_errors=_read_value(error.pydantic_errors, path.extended(".errors")),
     )
 
 
-def _overrides_for_stand_in(classes: _LoadedClasses, parts: _ErrorParts) -> dict[str, Any]:
-    """Return the attributes that the loaded classes cannot supply for an exception.
+def _attributes_that_loaded_classes_lack(
+    classes: _LoadedClasses, parts: _ErrorParts
+) -> dict[str, Any]:
+    """Return the class attributes that a generated class must supply for a rebuilt exception.
 
-    Those are the constants of classes that are not loaded, such as `status = 404`, and placeholders
-    for the methods that cannot work.
+    These are the constants of classes that this process has not loaded, such as `status = 404`,
+    and placeholders for the methods of a C extension, whose internal state was not recorded.
     """
     constants = {
         name: value
         for name, value in classes.attributes_of_unloaded.items()
         if name not in parts.attributes  # The instance's own attribute takes precedence.
     }
-    return constants | _unusable_methods(classes.bases[0], parts.pydantic_errors, parts.origin)
+    return constants | _placeholders_for_c_methods(classes.bases[0], parts)
 
 
 class _ErrorParts(NamedTuple):
     """The rebuilt values of one exception, from which its instance is assembled."""
 
-    recorded: stored.Error
-    origin: Origin
+    recorded: stored_format.Error
+    path: ValuePath
     attributes: dict[str, Any]
     """A reference to the exception itself is still a placeholder here."""
     str_and_repr: dict[str, Any]
@@ -101,35 +104,39 @@ class _ErrorParts(NamedTuple):
 
     def as_real_class(self, kind: type) -> BaseException | None:
         """Return an instance of `kind`, or None if that would differ from the original."""
-        if hasattr(kind, "__del__"):  # It would release resources that only the original had.
+        if hasattr(kind, "__del__"):  # The finalizer would release the original's resources again.
             return None
         rebuilt = self._allocate(kind)
         with suppress(Exception):
-            lacking_attributes = self._restore_attributes(rebuilt)
-            if not lacking_attributes and self._has_recorded_str_and_repr(rebuilt):
+            unavailable_attributes = self._set_attributes_and_return_unavailable(rebuilt)
+            if not unavailable_attributes and self._has_recorded_str_and_repr(rebuilt):
                 return rebuilt
         return None
 
     def _has_recorded_str_and_repr(self, rebuilt: BaseException) -> bool:
         return self.str_and_repr == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}
 
-    def as_stand_in(
-        self, bases: list[type], real_class: type | None, overrides: dict[str, Any]
+    def as_substitute_class(
+        self, classes: _LoadedClasses, attributes_to_supply: Mapping[str, Any]
     ) -> BaseException:
-        """Return an instance of a new subclass of `bases`, with the recorded name, str and repr.
+        """Rebuild the exception with a generated class that has the recorded name, str and repr.
 
         Args:
-            real_class: What the instance returns as its `__class__`, if that class is loaded.
-            overrides: The attributes that the subclass supplies itself. It keeps this dict.
+            attributes_to_supply: The class attributes that the loaded classes lack.
         """
         name = self.recorded.mro[0].name
-        namespace: dict[str, object] = {
-            method: _method_returning(text) for method, text in self.str_and_repr.items()
-        }
-        namespace |= {"__original__": real_class, "__overrides__": overrides}
-        rebuilt = self._allocate(stand_in_class(name.module, name.qualname, bases, namespace))
-        lacking_attributes = self._restore_attributes(rebuilt)
-        overrides.update(lacking_attributes)  # The subclass now supplies these too.
+        substitute_class = create_substitute_class(
+            name.module,
+            name.qualname,
+            classes.bases,
+            real_class=classes.real_class,
+            supplied_attributes=attributes_to_supply,
+            methods={method: _method_returning(text) for method, text in self.str_and_repr.items()},
+        )
+        rebuilt = self._allocate(substitute_class)
+        unavailable_attributes = self._set_attributes_and_return_unavailable(rebuilt)
+        # The class answers reads of the attributes that the instance could not be given.
+        attributes_supplied_by(substitute_class).update(unavailable_attributes)
         return rebuilt
 
     def _allocate(self, kind: Any) -> BaseException:
@@ -137,26 +144,28 @@ class _ErrorParts(NamedTuple):
         if self.group_members:
             message = self.attributes.get("message")
             message = message if type(message) is str else ""  # It may be a placeholder.
-            group = stored.native_base(kind).__new__(kind, message, self.group_members)
+            group = stored_format.native_base(kind).__new__(kind, message, self.group_members)
             return cast(BaseException, group)
-        if stored.is_pydantic_error(kind):
+        if stored_format.is_pydantic_error(kind):
             invalid = _validation_error(kind, self.attributes["title"], self.pydantic_errors)
             return cast(BaseException, invalid)
-        return cast(BaseException, stored.native_base(kind).__new__(kind))
+        return cast(BaseException, stored_format.native_base(kind).__new__(kind))
 
-    def _restore_attributes(self, rebuilt: BaseException) -> dict[str, Any]:
-        """Set the recorded attributes on an exception, and return those that it still lacks."""
+    def _set_attributes_and_return_unavailable(self, rebuilt: BaseException) -> dict[str, Any]:
+        """Set an exception's attributes, and return any that were not recorded or cannot be set."""
         # An attribute such as `error.all = [error]` can only be rebuilt now that `rebuilt` exists.
         stored_cycles = {
             name: value for name, value in self.recorded.state.items() if _refers_to_owner(value)
         }
-        rebuilt_cycles = _read_attributes(stored_cycles, self.origin, owner=rebuilt)
-        return _set_attributes_and_return_lacking(rebuilt, self.attributes | rebuilt_cycles)
+        attributes = self.attributes | _read_attributes(stored_cycles, self.path, owner=rebuilt)
+        placeholders = _empty_placeholders_among(attributes)
+        rejected_attributes = _set_attributes_and_return_rejected(rebuilt, attributes)
+        return placeholders | rejected_attributes
 
 
-def _read_error_attributes(error: stored.Error, origin: Origin) -> dict[str, Any]:
+def _read_error_attributes(error: stored_format.Error, path: ValuePath) -> dict[str, Any]:
     """Rebuild the attributes of an exception, in the order in which they must be set."""
-    attributes = _read_attributes(error.state, origin)
+    attributes = _read_attributes(error.state, path)
     # The writer omits a context that is the same object as the cause.
     attributes.setdefault("__context__", attributes.get("__cause__"))
     # Move this flag to the end of the dict, because setting `__cause__` would overwrite it.
@@ -175,7 +184,7 @@ class _LoadedClasses(NamedTuple):
     """The recorded public attributes of the classes that are not loaded."""
 
 
-def _loaded_classes(mro: list[stored.ErrorClass], origin: Origin) -> _LoadedClasses:
+def _loaded_classes(mro: list[stored_format.ErrorClass], path: ValuePath) -> _LoadedClasses:
     """Return the loaded classes from which to rebuild an exception, given its recorded MRO.
 
     That is normally its real class, `mro[0]`. If `CardError(PaymentError)` is not loaded, it is
@@ -191,24 +200,33 @@ def _loaded_classes(mro: list[stored.ErrorClass], origin: Origin) -> _LoadedClas
     unloaded_names = {name for name, loaded in loaded_by_name.items() if not loaded}
     return _LoadedClasses(
         real_class=None,
-        bases=_nearest_ancestors(loaded_by_name.values()),
-        attributes_of_unloaded=_read_attributes(_attributes_from(unloaded_names, mro), origin),
+        bases=_most_derived_classes(loaded_by_name.values()),
+        attributes_of_unloaded=_read_attributes(_attributes_from(unloaded_names, mro), path),
     )
 
 
-def _nearest_ancestors(loaded_mro: Iterable[list[type]]) -> list[type]:
-    """Return the classes of an MRO, without those that an earlier one already inherits from.
+def _most_derived_classes(classes_per_name: Iterable[list[type]]) -> list[type]:
+    """Choose the bases for a rebuilt exception, without a class that is inherited anyway.
 
-    Each item of `loaded_mro` has the loaded classes with one name: usually one, or none.
+    `[[PaymentError], [Exception], [BaseException]]` gives `[PaymentError]`.
+
+    Args:
+        classes_per_name: For each name in the recorded MRO, the loaded classes with that name.
+            There are several if, for example, each boto3 session has generated its own.
     """
-    nearest: list[type] = []
-    for same_named_classes in loaded_mro:
-        already_inherited = [ancestor for kind in nearest for ancestor in kind.__mro__]
-        nearest += [kind for kind in same_named_classes if kind not in already_inherited]
-    return nearest
+    chosen: list[type] = []
+    for same_named_classes in classes_per_name:
+        chosen += [kind for kind in same_named_classes if not _is_inherited(kind, by=chosen)]
+    return chosen
 
 
-def _attributes_from(class_names: set[ClassName], mro: list[stored.ErrorClass]) -> dict[str, Value]:
+def _is_inherited(kind: type, *, by: list[type]) -> bool:
+    return any(kind in subclass.__mro__ for subclass in by)
+
+
+def _attributes_from(
+    class_names: set[ClassName], mro: list[stored_format.ErrorClass]
+) -> dict[str, Value]:
     """Return the class attributes that an instance with this MRO gets from the named classes."""
     attributes: dict[str, Value] = {}
     shadowed_names: set[str] = set()  # An earlier class in the MRO defines these.
@@ -223,19 +241,21 @@ def _attributes_from(class_names: set[ClassName], mro: list[stored.ErrorClass]) 
     return attributes
 
 
-def _unusable_methods(kind: type, pydantic_errors: Any, origin: Origin) -> dict[str, Any]:
-    """Return a placeholder for each method that cannot work on a rebuilt exception.
+def _placeholders_for_c_methods(error_class: type, parts: _ErrorParts) -> dict[str, Any]:
+    """Return a placeholder for each public method that an exception inherits from a C extension.
 
-    The public methods of a class from a C extension read native state, which is not stored.
+    Such a method reads internal state that was not recorded. Its placeholder raises when the task
+    uses it, so that the task cannot continue with a wrong result.
     """
-    base: type = stored.native_base(kind)
-    if base.__module__ == "builtins":
+    c_base: type = stored_format.native_base(error_class)
+    if c_base.__module__ == "builtins":  # Their state is in recorded fields, such as `errno`.
         return {}
-    if stored.is_pydantic_error(kind) and _can_rebuild_pydantic_state(base, pydantic_errors):
+    is_pydantic_error = stored_format.is_pydantic_error(error_class)
+    if is_pydantic_error and _can_rebuild_pydantic_state(c_base, parts.pydantic_errors):
         return {}
     return {
-        name: Unstored(origin.at(f".{name}"))
-        for name, member in vars(base).items()
+        name: Unstored(parts.path.extended(f".{name}"))
+        for name, member in vars(c_base).items()
         if type(member) is MethodDescriptorType and not name.startswith("_")
     }
 
@@ -280,63 +300,65 @@ def _method_returning(text: object) -> Callable[[object], str]:
 
 def _refers_to_owner(value: Value) -> bool:
     """Return whether a stored value is or contains the exception that has it as an attribute."""
-    if isinstance(value, stored.Builtin):
+    if isinstance(value, stored_format.Builtin):
         return any(map(_refers_to_owner, value.parts))
-    return isinstance(value, stored.Itself)
+    return isinstance(value, stored_format.Itself)
 
 
 def _read_attributes(
-    attributes: Mapping[str, Value], origin: Origin, owner: object = None
+    attributes: Mapping[str, Value], path: ValuePath, owner: object = None
 ) -> dict[str, Any]:
     """Rebuild the attributes of an object. A stored `Itself` among them becomes `owner`."""
     return {
-        name: _read_value(value, origin.at(f".{name}"), owner) for name, value in attributes.items()
+        name: _read_value(value, path.extended(f".{name}"), owner)
+        for name, value in attributes.items()
     }
 
 
-def _read_value(value: Value, origin: Origin, owner: object = None) -> Any:
+def _read_value(value: Value, path: ValuePath, owner: object = None) -> Any:
     """Rebuild one value, or return an `Unstored` placeholder, which reports any use of it.
 
     Args:
-        origin: The value's path from the exception, such as `HTTPError.response`, for that report.
+        path: The value's name in that report, such as `HTTPError.response`.
         owner: The exception that a stored `Itself` refers to, or None if it does not exist yet.
     """
     try:
         match value:
-            case stored.Binary(data):
+            case stored_format.Binary(data):
                 return data
-            case stored.Builtin(kind, parts):
+            case stored_format.Builtin(kind, parts):
                 return _BUILTIN_FROM_PARTS[kind](
-                    [_read_value(part, origin.at("[…]"), owner) for part in parts]
+                    [_read_value(part, path.extended("[…]"), owner) for part in parts]
                 )
-            case stored.Constant(class_name, name_or_flags):
+            case stored_format.Constant(class_name, name_or_flags):
                 return _find_constant(class_name, name_or_flags)
-            case stored.Instance():
-                return _read_instance(value, origin)
-            case stored.Opaque(attributes):
-                return Unstored(origin, _read_attributes(attributes, origin))
-            case stored.Error():
-                return read_error(value, origin)
-            case stored.Itself():
-                return Unstored(origin) if owner is None else owner
+            case stored_format.Instance():
+                return _read_instance(value, path)
+            case stored_format.Opaque(attributes):
+                return Unstored(path, _read_attributes(attributes, path))
+            case stored_format.Error():
+                return read_error(value, path)
+            case stored_format.Itself():
+                return Unstored(path) if owner is None else owner
             case _:  # None, a bool, a number or a string.
                 return value
     except MissingClass as missing:
-        return Unstored(origin.with_missing_class(str(missing)))
+        return Unstored(path.with_missing_class(str(missing)))
     except Exception:
-        return Unstored(origin)
+        return Unstored(path)
 
 
 def _find_constant(class_name: ClassName, name_or_flags: str | int) -> object:
-    """Find a recorded enum member or constant among the loaded classes, or raise NotStorable."""
+    """Find a recorded enum member or constant in a loaded class, or raise CannotRebuild."""
     try:
         if (kind := find_class(class_name)) is not None:
             return _constant_of_class(kind, name_or_flags)
     except LookupError, ValueError:
         pass  # The loaded class lacks this member, which is treated like a missing class.
-    if class_name.is_global:  # A worker with newer code may have it, so report its name.
+    # A worker with newer code may have a module-level class, so report the class's name.
+    if class_name.is_global:
         raise MissingClass(class_name)
-    raise NotStorable
+    raise CannotRebuild
 
 
 def _constant_of_class(kind: Any, name_or_flags: str | int) -> object:
@@ -352,30 +374,31 @@ def _named_instance(kind: type, name: str) -> object:
     constants: dict[str, object] = {**vars(sys.modules[kind.__module__]), **vars(kind)}
     constant = constants[name]
     if type(constant) is not kind:  # The name now refers to something else than it did.
-        raise NotStorable
+        raise CannotRebuild
     return constant
 
 
-def _read_instance(instance: stored.Instance, origin: Origin) -> object:
+def _read_instance(instance: stored_format.Instance, path: ValuePath) -> object:
     """Rebuild an object or, if that is impossible, a placeholder with its public attributes.
 
-    `origin` is its path from the exception, under which a use of a missing part is reported.
+    `path` is the object's name, such as `HTTPError.response`, for reporting a missing part.
     """
-    attributes = _read_attributes(instance.attributes, origin)
-    content = _read_value(instance.content, origin)  # For example, the items of a list subclass.
+    attributes = _read_attributes(instance.attributes, path)
+    content = _read_value(instance.content, path)  # For example, the items of a list subclass.
     kind = find_class(instance.class_name)
     if kind is None:
-        if (
-            instance.class_name.is_global
-        ):  # A worker with other code may have it, so report its name.
-            origin = origin.with_missing_class(str(instance.class_name))
-        return Unstored(origin, _public(attributes))
-    if stored.is_plain_struct(kind):  # Its constructor only sets the fields, so it is safe to call.
+        # A worker with other code may have a module-level class, so report the class's name.
+        if instance.class_name.is_global:
+            path = path.with_missing_class(str(instance.class_name))
+        return Unstored(path, _public(attributes))
+    if stored_format.is_plain_struct(
+        kind
+    ):  # Its constructor only sets the fields, so it is safe to call.
         return kind(**attributes)
     # The class may have changed since the record was written, so check it again.
-    if stored.is_plain_data(kind) and type(content) is not Unstored:
+    if stored_format.is_plain_data(kind) and type(content) is not Unstored:
         return _rebuild_without_init(kind, attributes, content)
-    return Unstored(origin, _public(attributes))
+    return Unstored(path, _public(attributes))
 
 
 def _public(attributes: Mapping[str, Any]) -> dict[str, Any]:
@@ -383,27 +406,48 @@ def _public(attributes: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _rebuild_without_init(kind: type, attributes: Mapping[str, Any], content: object) -> object:
-    """Create an instance of `kind` with `attributes`, and with `content` in its built-in base.
+    """Create an instance of `kind` with the recorded attributes, without calling `__init__`.
 
-    `content` is, for example, the items of a list subclass. If `response.raw` was not stored, the
-    instance gets a subclass that raises when the task reads `raw`. A placeholder alone would let
-    `response.raw is None` silently be false.
+    Args:
+        content: The data of a built-in base, such as the items of a list subclass, or None.
+
+    Raises:
+        CannotRebuild: A recorded value cannot be set.
     """
-    placeholders = {name: value for name, value in attributes.items() if is_missing(value)}
+    placeholders = _empty_placeholders_among(attributes)
     if placeholders:
-        namespace = {"__original__": kind, "__overrides__": placeholders}
-        kind = stand_in_class(kind.__module__, kind.__qualname__, [kind], namespace)
+        kind = _subclass_that_raises_on_reading(placeholders, kind)
     rebuilt = _allocate(kind, content)
-    lacking_attributes = _set_attributes_and_return_lacking(rebuilt, attributes)
-    rejected_names = lacking_attributes.keys() - placeholders.keys()
-    if rejected_names:  # They were stored, but could not be set.
-        raise NotStorable
+    rejected_attributes = _set_attributes_and_return_rejected(rebuilt, attributes)
+    # A rejected placeholder is harmless, because the subclass intercepts reads of its name.
+    if any(name not in placeholders for name in rejected_attributes):
+        raise CannotRebuild
     return rebuilt
+
+
+def _empty_placeholders_among(attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes of which nothing was recorded, each with its placeholder."""
+    return {name: value for name, value in attributes.items() if is_empty_placeholder(value)}
+
+
+def _subclass_that_raises_on_reading(placeholders: Mapping[str, Any], kind: type) -> type:
+    """Return a subclass of `kind` that raises when the task reads an attribute that was not stored.
+
+    If `response.raw` merely returned a placeholder, `response.raw is None` would silently be false.
+    """
+    return create_substitute_class(
+        kind.__module__,
+        kind.__qualname__,
+        [kind],
+        real_class=kind,
+        supplied_attributes=placeholders,
+        methods={},
+    )
 
 
 def _allocate(kind: type, content: Any) -> object:
     """Create an instance with the content of its built-in base, using only that base's code."""
-    base = stored.native_base(kind)
+    base = stored_format.native_base(kind)
     instance = base.__new__(kind) if content is None else base.__new__(kind, content)
     if isinstance(content, dict):  # `__new__` fills only immutable types, such as tuple and str.
         for key, item in cast("dict[object, object]", content).items():
@@ -413,33 +457,33 @@ def _allocate(kind: type, content: Any) -> object:
     return instance
 
 
-def _set_attributes_and_return_lacking(
+def _set_attributes_and_return_rejected(
     target: object, attributes: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Set `attributes` on `target`, and return those that it still lacks.
+    """Set `attributes` on `target`, and return the attributes that could not be set.
 
-    It lacks one that was not stored, or whose field rejects the value. No `__setattr__` or property
-    of the class runs.
+    This bypasses `__setattr__` and properties, so that no Python code of the class runs.
     """
-    fields = stored.native_fields(type(target))
-    lacking = {name: value for name, value in attributes.items() if is_missing(value)}
+    slots_and_c_fields = stored_format.native_fields(type(target))
+    rejected: dict[str, Any] = {}
     for name, value in attributes.items():
         try:
-            if name not in fields:
+            if name in slots_and_c_fields:
+                _set_field_if_different(slots_and_c_fields[name], target, value)
+            else:
                 object.__getattribute__(target, "__dict__")[name] = value
-            elif not _has_value(fields[name], target, value):
-                fields[name].__set__(target, value)
-        except Exception:  # The field is read-only, or it rejects a placeholder.
-            lacking[name] = value
-    return lacking
+        except Exception:  # The field is read-only, or it does not accept this type of value.
+            rejected[name] = value
+    return rejected
 
 
-def _has_value(field: Any, target: object, value: object) -> bool:
-    """Return whether a native field already has a value, so that it must not be set again.
+def _set_field_if_different(field: Any, target: object, value: object) -> None:
+    """Set a slot or a C field of `target` through its descriptor, unless it has `value` already.
 
-    For example, setting the unset `filename` of an OSError to None would change its message.
+    A redundant write can have an effect: `OSError.filename = None` changes the error's message.
     """
-    with suppress(AttributeError):
+    with suppress(AttributeError):  # A slot may be empty.
         current = field.__get__(target)
-        return current is value or (type(value) is str and current == value)
-    return False
+        if current is value or (type(value) is str and current == value):
+            return
+    field.__set__(target, value)

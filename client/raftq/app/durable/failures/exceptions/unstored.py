@@ -27,19 +27,23 @@ _OPERATORS: Final = (
 
 
 class NotStorable(Exception):
-    """A value cannot be recorded, or cannot be rebuilt in this process."""
+    """A value cannot be recorded."""
 
 
-class MissingClass(NotStorable):
-    """Other code may be able to rebuild a value. The argument is the name of its class."""
+class CannotRebuild(Exception):
+    """A recorded value cannot be rebuilt in this process."""
+
+
+class MissingClass(CannotRebuild):
+    """A worker with other code may be able to rebuild a value. The argument is its class's name."""
 
 
 @contextmanager
 def internal_access() -> Generator[None]:
     """Mark a block in which raftq itself, not the task, may touch values that were not stored.
 
-    For example, raftq calls `str(error)` to write a record. If that touches such a value, it raises
-    NotStorable, which raftq catches. The same use by the task would stop its run.
+    For example, raftq calls `str(error)` to write a record. If `__str__` uses a missing value, it
+    gets an ordinary exception, which raftq catches. Outside this block, the run would be stopped.
     """
     token = _is_internal_access.set(True)
     try:
@@ -48,50 +52,53 @@ def internal_access() -> Generator[None]:
         _is_internal_access.reset(token)
 
 
-class Origin(NamedTuple):
-    """Where a value was in the original exception, as a dotted name such as `error.response`."""
+class ValuePath(NamedTuple):
+    """Where a value was in the original exception, and how to report that a replay lacks it."""
 
-    path: str
-    raise_unstored: OnUnstored
-    """Stops the run. It is called with `path` when the task uses a value that is missing."""
+    dotted_name: str
+    """For example, `HTTPError.response`."""
+    stop_run_and_raise: OnUnstored
+    """Is called with `dotted_name` when the task uses a value that is missing."""
     remember_missing_class: Callable[[str], None]
-    """Called before that with `missing_class_name`, if there is one. It returns normally."""
+    """Is called first, with `missing_class_name`, if there is one. It returns normally."""
     missing_class_name: str = ""
     """The class without which the value cannot be rebuilt, although it was recorded."""
 
-    def at(self, suffix: str) -> Origin:
-        """Return the origin of an attribute or an item of this value."""
-        return self._replace(path=self.path + suffix)
+    def extended(self, suffix: str) -> ValuePath:
+        """Return the path of an attribute or an item of this value, such as `.status` or `[0]`."""
+        return self._replace(dotted_name=self.dotted_name + suffix)
 
-    def with_missing_class(self, class_name: str) -> Origin:
-        """Return this origin with the class whose absence makes the value unusable."""
+    def with_missing_class(self, class_name: str) -> ValuePath:
+        """Return this path with the name of the class that is needed to rebuild the value."""
         return self._replace(missing_class_name=class_name)
 
-    def raise_for_use(self) -> NoReturn:
-        """Raise, because code has used the value at `path`, which is missing from this replay."""
-        if _is_internal_access.get():  # raftq is writing or reading a record, and catches these.
-            if self.missing_class_name:
-                raise MissingClass(self.missing_class_name)
-            raise NotStorable
-        # The task has used it. Stop the run, before it takes another path than the first time.
+    def raise_value_missing(self) -> NoReturn:
+        """Raise, because code has used a part of a replayed exception that is not available."""
+        is_used_by_raftq_itself = _is_internal_access.get()
+        if is_used_by_raftq_itself:
+            self._raise_without_stopping_run()
+        self._stop_run_for_use_by_task()
+
+    def _raise_without_stopping_run(self) -> NoReturn:
+        """Report a missing value to raftq's writer or reader of records, which catches this."""
         if self.missing_class_name:
+            raise MissingClass(self.missing_class_name)
+        raise NotStorable
+
+    def _stop_run_for_use_by_task(self) -> NoReturn:
+        """Stop a replay that lacks a value, before the task acts differently than it first did."""
+        if self.missing_class_name:  # The task can then wait for a worker that has the class.
             self.remember_missing_class(self.missing_class_name)
-        self.raise_unstored(self.path)
-
-    def raise_unless_logging(self) -> None:
-        """Raise for a use of the missing value, unless a log or a traceback is being formatted.
-
-        Suppose that `error.response.raw` was not stored. If the task reads it, this raises. If
-        `logging` reads it to format a message, a substitute cannot change what the task does.
-        """
-        # While raftq writes or reads a record, a substitute could be mistaken for the real value.
-        needs_real_value = _is_internal_access.get() or not _is_called_for_display()
-        if needs_real_value:
-            self.raise_for_use()
+        self.stop_run_and_raise(self.dotted_name)
 
 
-def _is_called_for_display() -> bool:
-    """Return whether logging or the formatting of an error is anywhere on this thread's stack."""
+def _is_formatting_log() -> bool:
+    """Return whether this thread is formatting a log message or a traceback for people to read.
+
+    A dummy value in such text cannot change what the task does.
+    """
+    if _is_internal_access.get():  # raftq is writing or reading a record, which needs real values.
+        return False
     return not _DISPLAY_MODULES.isdisjoint(calling_modules())
 
 
@@ -99,27 +106,31 @@ class Unstored:
     """A placeholder for a value that a record lacks, which raises when code uses it.
 
     Args:
-        origin: Where the value was in the exception, and how to report its use.
-        known: Those of the value's attributes that were recorded. Only they can be read.
+        path: Where the value was in the exception, and how to report its use.
+        recorded_attributes: The only attributes of the value that can be read.
     """
 
-    __slots__ = ("known", "origin")
+    __slots__ = ("_path", "_recorded_attributes")
 
-    def __init__(self, origin: Origin, known: Mapping[str, object] | None = None) -> None:
-        self.origin = origin
-        self.known = known or {}
+    def __init__(
+        self, path: ValuePath, recorded_attributes: Mapping[str, object] | None = None
+    ) -> None:
+        self._path = path
+        self._recorded_attributes = recorded_attributes or {}
 
     def __getattribute__(self, name: str) -> object:
-        """Return a recorded attribute. Reading any other one raises, except in a log."""
-        known_attributes = object.__getattribute__(self, "known")
-        if name in known_attributes:
+        """Return a recorded attribute. Reading any other attribute raises, except in a log."""
+        recorded_attributes = object.__getattribute__(self, "_recorded_attributes")
+        if name in recorded_attributes:
             # The attribute may be a placeholder too.
-            return _value_or_raise_if_missing(known_attributes[name])
+            return _value_or_raise_if_missing(recorded_attributes[name])
         # Python probes for protocols such as `__notes__`. `isinstance` and `vars` are real uses.
-        if name.startswith("__") and name not in ("__class__", "__dict__"):
+        is_protocol_probe = name.startswith("__") and name not in ("__class__", "__dict__")
+        if is_protocol_probe:
             raise AttributeError(name)
-        _origin_of(self).at(f".{name}").raise_unless_logging()
-        return Unstored if name == "__class__" else None  # A log gets a harmless substitute.
+        if _is_formatting_log():  # A log gets a harmless dummy value.
+            return Unstored if name == "__class__" else None
+        _path_of(self).extended(f".{name}").raise_value_missing()
 
     def __repr__(self) -> str:
         return _text_for_log_or_raise(self)
@@ -129,88 +140,126 @@ class Unstored:
 
 
 def _text_for_log_or_raise(placeholder: Unstored) -> str:
-    origin = _origin_of(placeholder)
-    origin.raise_unless_logging()
-    return f"<{origin.path} was not recorded>"
+    """Describe a value that was not recorded to a log. Raise if the task itself wants the text."""
+    path = _path_of(placeholder)
+    if _is_formatting_log():
+        return f"<{path.dotted_name} was not recorded>"
+    path.raise_value_missing()
 
 
-def _origin_of(placeholder: Unstored) -> Origin:
-    """Read a placeholder's origin without triggering its `__getattribute__`."""
-    origin: Origin = object.__getattribute__(placeholder, "origin")
-    return origin
+def _path_of(placeholder: Unstored) -> ValuePath:
+    """Read a placeholder's path without triggering its `__getattribute__`."""
+    path: ValuePath = object.__getattribute__(placeholder, "_path")
+    return path
 
 
 def _raise_for_operator(placeholder: Unstored, *_: object, **__: object) -> NoReturn:
     """Implement `len(placeholder)`, `placeholder == 1` and the other operators by raising."""
-    _origin_of(placeholder).raise_for_use()
+    _path_of(placeholder).raise_value_missing()
 
 
 for _operator in _OPERATORS.split():
     setattr(Unstored, f"__{_operator}__", _raise_for_operator)
 
 
-def is_missing(value: object) -> bool:
+def is_empty_placeholder(value: object) -> bool:
     """Return whether a value is a placeholder without any recorded attributes."""
-    return type(value) is Unstored and not object.__getattribute__(value, "known")
+    return type(value) is Unstored and not object.__getattribute__(value, "_recorded_attributes")
 
 
 def _value_or_raise_if_missing(value: Any) -> Any:
-    """Return `value`, but raise for an empty placeholder. A log gets None for that instead."""
-    if not is_missing(value):
+    """Return an attribute's value, or raise if it is a placeholder for a value that was not stored.
+
+    A log message must not stop the run, so logging gets None for such a value.
+    """
+    if not is_empty_placeholder(value):
         return value
-    _origin_of(value).raise_unless_logging()
-    return None
+    if _is_formatting_log():
+        return None
+    _path_of(value).raise_value_missing()
 
 
 class StandIn:
-    """The first base of a class that stands in for the class of an incomplete object."""
+    """The first base of a substitute class, which a replay generates for one incomplete object."""
 
     __slots__ = ()
-    __original__: ClassVar[type | None]
+    __real_class__: ClassVar[type | None]
     """The object's own class, if it is loaded. `__class__` returns it, for comparisons."""
-    __overrides__: ClassVar[dict[str, Any]]
-    """The attributes that the object cannot supply. Each object has a class of its own."""
+    __supplied_attributes__: ClassVar[dict[str, Any]]
+    """The recorded values and the placeholders that the class returns on behalf of its object."""
 
     def __init_subclass__(cls) -> None:
         """Keep the other bases from registering or rejecting the subclass."""
 
     def __getattribute__(self, name: str) -> Any:
-        """Return an attribute, from `__overrides__` if it is there, and otherwise as usual.
+        """Read an attribute of a rebuilt object, and raise if its value was not recorded.
 
-        If `error.response` was not stored, `__overrides__` has a placeholder for it, and reading it
-        raises, except in a log.
+        The object's generated class supplies the attributes that the object itself lacks. If
+        `error.response` was not recorded, the class has a placeholder for `response`.
         """
-        kind = type(self)
-        if name in kind.__overrides__:
-            # raftq and `ExitStack` follow `__cause__` and `__context__` only to search for a raised
-            # exception. A missing link must not stop the run, so they get the ordinary attribute.
-            is_chain_search = name in _CHAIN_LINKS and calling_package() in ("raftq", "contextlib")
-            if not is_chain_search:
-                return _value_or_raise_if_missing(kind.__overrides__[name])
+        generated_class = type(self)
+        supplied_attributes = generated_class.__supplied_attributes__
+        if name in supplied_attributes and not _is_internal_chain_walk(name):
+            return _value_or_raise_if_missing(supplied_attributes[name])
         if name == "__class__":  # Pose as the real class, for `error.__class__ is HTTPError`.
-            return class_behind_stand_in(kind)
+            return real_class_behind(generated_class)
         return super().__getattribute__(name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        """Set an attribute, which from then on replaces its override."""
+        """Set an attribute, so that reads return it instead of a recorded value or placeholder."""
         super().__setattr__(name, value)
-        type(self).__overrides__.pop(name, None)
+        # The class was generated for this object alone, so changing it affects no other object.
+        type(self).__supplied_attributes__.pop(name, None)
 
     def __del__(self) -> None:
-        """Only the original had resources to release."""
+        """Skip the real class's finalizer, because only the original object had resources."""
 
 
-def stand_in_class(
-    module: str, qualname: str, bases: list[type], members: Mapping[str, object]
+def _is_internal_chain_walk(attribute_name: str) -> bool:
+    """Return whether raftq or `ExitStack` is reading an exception's `__cause__` or `__context__`.
+
+    Both only search the chain for a raised exception, so a missing link must not stop the run.
+    This inspects the stack, so `__getattribute__` must call it directly.
+    """
+    if attribute_name not in _CHAIN_LINKS:
+        return False
+    return calling_package(skipped_frames=1) in ("raftq", "contextlib")
+
+
+def create_substitute_class(
+    module: str,
+    qualname: str,
+    bases: list[type],
+    *,
+    real_class: type | None,
+    supplied_attributes: Mapping[str, Any],
+    methods: Mapping[str, object],
 ) -> type:
-    """Create a subclass of StandIn without running the code of a base or of its metaclass."""
+    """Create a class for one incomplete object, without running code of its bases or metaclass.
+
+    Args:
+        real_class: What the object returns as its `__class__`, or None if that is not loaded.
+        supplied_attributes: Values and placeholders for the attributes that the object lacks.
+    """
     metaclass = _most_derived_metaclass(bases)
     # Bypass the metaclass's own `__new__`. Only ABCMeta's must run, as `isinstance` needs its data.
     create: Any = ABCMeta.__new__ if issubclass(metaclass, ABCMeta) else type.__new__
-    namespace = {**members, "__module__": module, "__qualname__": qualname}
+    namespace = {
+        **methods,
+        "__real_class__": real_class,
+        "__supplied_attributes__": dict(supplied_attributes),
+        "__module__": module,
+        "__qualname__": qualname,
+    }
     name = qualname.rpartition(".")[2]
     kind: type = create(metaclass, name, (StandIn, *bases), namespace)
     return kind
+
+
+def attributes_supplied_by(substitute_class: type) -> dict[str, Any]:
+    """Return the mutable dict of the attributes that a generated class supplies for its object."""
+    attributes: dict[str, Any] = vars(substitute_class)["__supplied_attributes__"]
+    return attributes
 
 
 def _most_derived_metaclass(bases: list[type]) -> type:
@@ -222,6 +271,6 @@ def _most_derived_metaclass(bases: list[type]) -> type:
     return metaclass
 
 
-def class_behind_stand_in(kind: type) -> type:
-    """Return the class that a stand-in poses as, or else the class itself."""
-    return (kind.__original__ or kind) if issubclass(kind, StandIn) else kind
+def real_class_behind(kind: type) -> type:
+    """Return the class that a replay's generated class poses as. Any other class is its own."""
+    return (kind.__real_class__ or kind) if issubclass(kind, StandIn) else kind

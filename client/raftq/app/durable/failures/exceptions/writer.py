@@ -1,4 +1,4 @@
-"""Converts an exception and the values that it refers to into their stored form.
+"""Encodes an exception and the values that it refers to in their stored form.
 
 `object_depth` counts the objects between the exception and a value: it is 0 for `error.response`,
 and 1 for `error.response.status`. Lists and other standard types do not count.
@@ -13,24 +13,27 @@ from enum import Enum, Flag
 from types import FunctionType, MemberDescriptorType, ModuleType, UnionType
 from typing import Any, Final, NamedTuple, cast
 
-from raftq.app.durable.failures.exceptions import format as stored
+from raftq.app.durable.failures.exceptions import format as stored_format
 from raftq.app.durable.failures.exceptions.format import Opaque, Value
 from raftq.app.durable.failures.exceptions.loaded_classes import name_of
 from raftq.app.durable.failures.exceptions.unstored import (
     NotStorable,
     StandIn,
     Unstored,
-    class_behind_stand_in,
+    attributes_supplied_by,
+    real_class_behind,
 )
 from raftq.app.serialization.standard_types import real_class
 
 _VALUES_MAX: Final = 30_000
 """Bounds the work of writing a record at one level of detail."""
 _NESTING_MAX: Final = 24
+_LEVELS_NEEDED_FOR_OPAQUE_OBJECT: Final = 2
+"""An object that cannot be rebuilt is left out one level sooner than plain data."""
 _LEFT_OUT: Final = Opaque()
 """The stored form of a value that is left out. A replay stops if the task uses it."""
 _REDACTED: Final = object()
-"""Replaces a value before the conversion, so that it is left out."""
+"""Replaces a value before the encoding, so that it is left out."""
 _CREDENTIAL: Final = re.compile(
     r"[\w-]{0,40}(auth|authorization|cookies?|credentials?|passw(or)?d|secret(_value)?|token"
     r"|(api|access|private|secret)[_-]?key)",
@@ -68,75 +71,82 @@ class ErrorWriter:
     def __init__(self, detail: Detail) -> None:
         self._detail = detail
         self._value_count = 0
-        self._ancestors: list[object] = []
-        """The values that are being converted, outermost first, which reveal a cycle."""
-        self._classes: dict[type, list[stored.ErrorClass]] = {}
-        """The cache of `_classes_of`."""
+        self._enclosing_values: list[object] = []
+        """The values that are being encoded, outermost first, which reveal a cycle."""
+        self._encoded_mro_by_class: dict[type, list[stored_format.ErrorClass]] = {}
+        """The cache of `_encode_mro`."""
 
-    def convert(self, error: BaseException, object_depth: int = 0) -> stored.Error:
-        """Convert an exception, and track it so that a reference back to it ends the recursion.
+    def encode_error(self, error: BaseException, object_depth: int = 0) -> stored_format.Error:
+        """Encode an exception, and track it so that a reference back to it ends the recursion.
 
         `object_depth` is the number of objects between the recorded exception and this one.
         """
-        self._ancestors.append(error)
+        self._enclosing_values.append(error)
         try:
-            return self._convert_error(error, object_depth)
+            return self._encode_error_parts(error, object_depth)
         finally:
-            self._ancestors.pop()
+            self._enclosing_values.pop()
 
-    def _convert_error(self, error: BaseException, object_depth: int) -> stored.Error:
-        """Convert an exception's classes, attributes, `str` and `repr`, and a group's members."""
+    def _encode_error_parts(self, error: BaseException, object_depth: int) -> stored_format.Error:
+        """Encode an exception's classes, attributes, `str` and `repr`, and a group's members."""
         kind, attributes = _type_of(error), _attributes_to_store(error)
         group_members = _group_members(error)
-        converted = stored.Error(
-            mro=self._classes_of(kind),
-            state={name: self._value(value, object_depth) for name, value in attributes.items()},
-            texts={
-                "__str__": self._result_of(str, error),
-                "__repr__": self._result_of(_repr_unless_secret, error),
+        encoded = stored_format.Error(
+            mro=self._encode_mro(kind),
+            state={
+                name: self._encode_value(value, object_depth) for name, value in attributes.items()
             },
-            members=[self.convert(member, object_depth) for member in group_members],
+            texts={
+                "__str__": self._encode_result_of(str, error),
+                "__repr__": self._encode_result_of(_repr_unless_secret, error),
+            },
+            members=[self.encode_error(member, object_depth) for member in group_members],
         )
         # `except*` copies a group's message, so a short one is kept at every level of detail.
         message = attributes.get("message")
         if group_members and type(message) is str and len(message) <= _GROUP_MESSAGE_LENGTH_MAX:
-            converted.state["message"] = _text(message)
-        if stored.is_pydantic_error(kind):
-            converted.pydantic_errors = self._result_of(lambda invalid: invalid.errors(), error)
-        return converted
+            encoded.state["message"] = _encode_text(message)
+        if stored_format.is_pydantic_error(kind):
+            encoded.pydantic_errors = self._encode_result_of(
+                lambda invalid: invalid.errors(), error
+            )
+        return encoded
 
-    def _result_of(self, function: Callable[[Any], object], error: BaseException) -> Value:
-        """Convert what a function such as `str` returns for an error, unless it raises."""
+    def _encode_result_of(self, function: Callable[[Any], object], error: BaseException) -> Value:
+        """Encode `function(error)`, such as `str(error)`, or leave it out if the call raises."""
         try:
             result = function(error)
         except Exception:
             return _LEFT_OUT
-        return self._value(result, object_depth=0)
+        return self._encode_value(result, object_depth=0)
 
-    def _classes_of(self, kind: type) -> list[stored.ErrorClass]:
-        """Describe a class's MRO, so that a reader that lacks the class can use its bases."""
-        if kind not in self._classes:
-            self._classes[kind] = [
-                stored.ErrorClass(name_of(base), self._class_attributes(base))
-                for base in class_behind_stand_in(kind).__mro__
+    def _encode_mro(self, kind: type) -> list[stored_format.ErrorClass]:
+        """Describe a class's MRO, so that a worker that lacks the class can use its bases."""
+        if kind not in self._encoded_mro_by_class:
+            self._encoded_mro_by_class[kind] = [
+                stored_format.ErrorClass(name_of(base), self._encode_class_attributes(base))
+                for base in real_class_behind(kind).__mro__
                 if base not in (object, StandIn)
             ]
-        return self._classes[kind]
+        return self._encoded_mro_by_class[kind]
 
-    def _class_attributes(self, kind: type) -> dict[str, Value]:
-        """Convert a class's public attributes, for a reader that has not loaded the class."""
-        if kind.__module__ == "builtins":
+    def _encode_class_attributes(self, kind: type) -> dict[str, Value]:
+        """Encode a class's constants, such as `code = 404`, for a worker that lacks the class."""
+        if kind.__module__ == "builtins":  # Every worker has this class.
             return {}
-        # At the greatest depth, `code = 404` is kept, but an ordinary object is left out.
-        object_depth = self._detail.object_depth_max
         return {
-            name: self._value(member, object_depth)
+            name: self._encode_without_objects(member)
             for name, member in vars(kind).items()
             if not name.startswith("_")
         }
 
-    def _value(self, value: Any, object_depth: int) -> Value:
-        """Convert any value. One that is cyclic, too deeply nested or unreadable is left out.
+    def _encode_without_objects(self, value: object) -> Value:
+        """Encode a value such as a number, a string or a list, but leave out ordinary objects."""
+        # Objects are left out at the depth limit, so treat the value as if it were already there.
+        return self._encode_value(value, object_depth=self._detail.object_depth_max)
+
+    def _encode_value(self, value: Any, object_depth: int) -> Value:
+        """Return a value's stored form. A cyclic, too deeply nested or unreadable one is left out.
 
         Raises:
             NotStorable: The whole record has too many values, and needs a lower level of detail.
@@ -147,104 +157,113 @@ class ErrorWriter:
         if _is_msgpack_scalar(value):
             return cast(Value, value)
         if self._is_self_reference(value) and _is_exception(value):
-            return stored.Itself()  # This is the only kind of cycle that the reader can rebuild.
+            # This is the only kind of cycle that a replay can rebuild.
+            return stored_format.Itself()
         if self._is_cyclic_or_too_nested(value):
             return _LEFT_OUT
-        self._ancestors.append(value)
+        self._enclosing_values.append(value)
         try:
-            return self._non_scalar(value, object_depth)
+            return self._encode_non_scalar(value, object_depth)
         except Exception:
             if self._has_too_many_values:
                 raise  # This is the NotStorable from above, raised for a part of `value`.
             return _LEFT_OUT  # For example, another thread has changed a collection.
         finally:
-            self._ancestors.pop()
+            self._enclosing_values.pop()
 
     @property
     def _has_too_many_values(self) -> bool:
         return self._value_count > _VALUES_MAX
 
     def _is_cyclic_or_too_nested(self, value: object) -> bool:
-        is_inside_itself = id(value) in map(id, self._ancestors)
-        return is_inside_itself or len(self._ancestors) > _NESTING_MAX
+        is_inside_itself = id(value) in map(id, self._enclosing_values)
+        return is_inside_itself or len(self._enclosing_values) > _NESTING_MAX
 
     def _is_self_reference(self, value: object) -> bool:
-        """Return whether `value` is the very object whose attribute is being converted.
+        """Return whether `value` is the very object whose attribute is being encoded.
 
         Lists and other standard types in between do not count, so this is true for the inner
         `error` of `error.all = [error]`.
         """
-        objects = [outer for outer in self._ancestors if type(outer) not in stored.BUILTINS]
+        objects = [
+            outer for outer in self._enclosing_values if type(outer) not in stored_format.BUILTINS
+        ]
         return bool(objects) and objects[-1] is value
 
-    def _non_scalar(self, value: Any, object_depth: int) -> Value:
-        """Convert an exception, a string, a collection or any other object, by its type."""
+    def _encode_non_scalar(self, value: Any, object_depth: int) -> Value:
+        """Encode an exception, a string, a collection or any other object, by its type."""
         if _is_exception(value):
-            return self._convert_error(value, object_depth)
+            return self._encode_error_parts(value, object_depth)
         if self._detail.keeps_only_scalars_and_exceptions:
             return _LEFT_OUT
         kind = _type_of(value)
         if kind in (str, bytes):
-            return self._string(value)
+            return self._encode_string(value)
         if _is_libpq_result(kind):
-            return self._libpq_result(value, object_depth)
+            return self._encode_libpq_result(value, object_depth)
         if _is_psycopg2_diagnostics(kind):
-            return self._psycopg2_diagnostics(value, object_depth)
+            return self._encode_psycopg2_diagnostics(value, object_depth)
         kind = real_class(kind)  # A date of freezegun counts as a date.
-        if kind in stored.BUILTINS:
-            return self._builtin(value, kind, object_depth)
+        if kind in stored_format.BUILTINS:
+            return self._encode_builtin(value, kind, object_depth)
         if _is_subclass(kind, type | ModuleType | FunctionType | Unstored):
             return _LEFT_OUT  # It is code, or it was already missing from an earlier record.
         if (constant := _reference_to_constant(value, kind)) is not None:
             return constant
-        return self._object(value, class_behind_stand_in(kind), object_depth)
+        return self._encode_object(value, real_class_behind(kind), object_depth)
 
-    def _string(self, value: str | bytes) -> Value:
+    def _encode_string(self, value: str | bytes) -> Value:
         if len(value) > self._detail.string_length_max:
             return _LEFT_OUT
-        return stored.Binary(value) if isinstance(value, bytes) else _text(value)
+        return stored_format.Binary(value) if isinstance(value, bytes) else _encode_text(value)
 
-    def _libpq_result(self, result: Any, object_depth: int) -> Value:
-        """Convert psycopg 3's native result to a dict of its fields, which psycopg accepts too.
+    def _encode_libpq_result(self, result: Any, object_depth: int) -> Value:
+        """Encode psycopg 3's native result as a dict of its fields, which psycopg accepts too.
 
         A task may read them, for example as `error.diag.constraint_name`.
         """
         keys_and_values = [
             part for code in _LIBPQ_FIELDS for part in (code, result.error_field(code))
         ]
-        return stored.Builtin("dict", [self._value(part, object_depth) for part in keys_and_values])
+        return stored_format.Builtin(
+            "dict", [self._encode_value(part, object_depth) for part in keys_and_values]
+        )
 
-    def _psycopg2_diagnostics(self, diagnostics: object, object_depth: int) -> Value:
+    def _encode_psycopg2_diagnostics(self, diagnostics: object, object_depth: int) -> Value:
         """Copy the native fields of psycopg2's `error.diag`, such as `constraint_name`."""
         fields = _state_of(diagnostics)
         return Opaque(
             public_attributes={
-                name: self._value(text, object_depth) for name, text in fields.items()
+                name: self._encode_value(text, object_depth) for name, text in fields.items()
             }
         )
 
-    def _builtin(self, value: Any, kind: type, object_depth: int) -> Value:
-        """Convert a value of a standard type, such as a list or a date, part by part."""
+    def _encode_builtin(self, value: Any, kind: type, object_depth: int) -> Value:
+        """Encode a value of a standard type, such as a list or a date, part by part."""
         if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items_max:
             return _LEFT_OUT
         # Omit credentials in objects such as a request, but not in the error's own attributes.
         is_inside_object = object_depth > 0
         if is_inside_object:
             value = _without_credentials(value)
-        parts = stored.BUILTINS[kind].split(value)
-        return stored.Builtin(kind.__name__, [self._value(part, object_depth) for part in parts])
+        parts = stored_format.BUILTINS[kind].split(value)
+        return stored_format.Builtin(
+            kind.__name__, [self._encode_value(part, object_depth) for part in parts]
+        )
 
-    def _object(self, value: Any, kind: type, object_depth: int) -> Value:
-        """Convert plain data fully, and keep only the public attributes of any other object."""
-        if stored.is_plain_data(kind):
-            copy_content = stored.CONTENT_COPIERS[stored.native_base(kind)]
-            return self._plain_data(value, kind, object_depth, content=copy_content(value))
-        if stored.is_plain_struct(kind):
-            return self._plain_data(value, kind, object_depth, content=None)
-        return self._public_attributes(value, object_depth)
+    def _encode_object(self, value: Any, kind: type, object_depth: int) -> Value:
+        """Encode plain data fully, and keep only the public attributes of any other object."""
+        if stored_format.is_plain_data(kind):
+            copy_content = stored_format.COPIER_BY_BUILTIN_BASE[stored_format.native_base(kind)]
+            return self._encode_plain_data(value, kind, object_depth, content=copy_content(value))
+        if stored_format.is_plain_struct(kind):
+            return self._encode_plain_data(value, kind, object_depth, content=None)
+        return self._encode_public_attributes(value, object_depth)
 
-    def _plain_data(self, value: Any, kind: type, object_depth: int, content: object) -> Value:
-        """Convert an object that the reader can rebuild, unless it is too deeply nested.
+    def _encode_plain_data(
+        self, value: Any, kind: type, object_depth: int, content: object
+    ) -> Value:
+        """Encode an object that a replay can rebuild, unless it is too deeply nested.
 
         `content` is what its built-in base holds, such as the items of a list subclass, or None for
         an ordinary class. An object with content is kept at any depth, as a list would be.
@@ -253,31 +272,30 @@ class ErrorWriter:
         if is_ordinary_object and object_depth >= self._detail.object_depth_max:
             return _LEFT_OUT
         attributes = {
-            name: self._attribute(name, attribute, object_depth)
+            name: self._encode_attribute(name, attribute, owner_depth=object_depth)
             for name, attribute in _state_of(value).items()
         }
-        return stored.Instance(name_of(kind), attributes, self._value(content, object_depth))
+        return stored_format.Instance(
+            name_of(kind), attributes, self._encode_value(content, object_depth)
+        )
 
-    def _public_attributes(self, value: Any, object_depth: int) -> Opaque:
-        """Convert an object that the reader cannot rebuild, so that its public attributes remain.
-
-        Such an object is followed one level less deeply than plain data.
-        """
-        attribute_depth = object_depth + 1
-        if attribute_depth >= self._detail.object_depth_max:
+    def _encode_public_attributes(self, value: Any, object_depth: int) -> Opaque:
+        """Encode only the public attributes of an object that a replay cannot rebuild."""
+        levels_left = self._detail.object_depth_max - object_depth
+        if levels_left < _LEVELS_NEEDED_FOR_OPAQUE_OBJECT:
             return _LEFT_OUT
         public_attributes = {
-            name: self._attribute(name, attribute, object_depth)
+            name: self._encode_attribute(name, attribute, owner_depth=object_depth)
             for name, attribute in _state_of(value, read_getters=False).items()
             if not name.startswith("_")
         }
         return Opaque(public_attributes=public_attributes)
 
-    def _attribute(self, name: str, value: object, owner_depth: int) -> Value:
-        """Convert an attribute of the object at `owner_depth`, unless it must not be stored."""
+    def _encode_attribute(self, name: str, value: object, owner_depth: int) -> Value:
+        """Encode an attribute of the object at `owner_depth`, unless it must not be stored."""
         if _is_credential_or_cached_hash(name, value):
             return _LEFT_OUT
-        return self._value(value, owner_depth + 1)
+        return self._encode_value(value, owner_depth + 1)
 
 
 def _group_members(error: BaseException) -> tuple[BaseException, ...]:
@@ -292,8 +310,8 @@ def _group_members(error: BaseException) -> tuple[BaseException, ...]:
 def _attributes_to_store(error: BaseException) -> dict[str, Any]:
     """Return the attributes of an exception that belong in its record.
 
-    One that the reader can derive is removed. One that must not be stored becomes `_REDACTED`, so
-    that a replay raises if the task reads it.
+    An attribute that a replay can derive is removed. An attribute that must not be stored becomes
+    `_REDACTED`, so that a replay raises if the task reads it.
     """
     kind, state = _type_of(error), _state_of(error)
     if _is_subclass(kind, BaseExceptionGroup):
@@ -301,7 +319,7 @@ def _attributes_to_store(error: BaseException) -> dict[str, Any]:
     if _is_subclass(kind, AttributeError) and state.get("obj") is not None:
         state["obj"] = _REDACTED  # It can be any object that the step was working with.
     if state.get("__context__") is state.get("__cause__"):
-        state.pop("__context__", None)  # The reader copies it from `__cause__`.
+        state.pop("__context__", None)  # A replay copies it from `__cause__`.
     if _is_libpq_result(_type_of(state.get("_info"))):
         # psycopg's `_info` is stored as a dict, for which its `pgresult` would silently be None.
         state["pgresult"] = _REDACTED
@@ -346,34 +364,36 @@ def _state_of(value: Any, *, read_getters: bool = True) -> dict[str, Any]:
     state: dict[str, Any] = {}
     with suppress(AttributeError):
         state.update(object.__getattribute__(value, "__dict__"))
-    for name, field in stored.native_fields(kind).items():
+    for name, field in stored_format.native_fields(kind).items():
         is_slot = type(field) is MemberDescriptorType
         if is_slot or read_getters:
             with suppress(AttributeError):  # A slot may be empty.
                 state[name] = field.__get__(value)
-    if _is_subclass(kind, StandIn):  # A replay has rebuilt it, with attributes in its class.
-        state.update(vars(kind)["__overrides__"])
+    if _is_subclass(kind, StandIn):  # A replay has rebuilt the object, with a generated class.
+        state.update(attributes_supplied_by(kind))
     return state
 
 
-def _reference_to_constant(value: Any, kind: type) -> stored.Constant | None:
+def _reference_to_constant(value: Any, kind: type) -> stored_format.Constant | None:
     """Return a reference to an enum member, or to a constant of its class or module, or None."""
     if _is_subclass(kind, Enum):
         is_flag = _is_subclass(kind, Flag)  # A combination of flags is stored as its number.
-        return stored.Constant(name_of(kind), value.value if is_flag else value.name)
+        return stored_format.Constant(name_of(kind), value.value if is_flag else value.name)
     for owner in (kind, sys.modules.get(kind.__module__)):
         for name, member in list(getattr(owner, "__dict__", {}).items()):
             if member is value and name.isupper():
-                return stored.Constant(name_of(kind), name)
+                return stored_format.Constant(name_of(kind), name)
     return None
 
 
-def _text(text: str) -> Value:
+def _encode_text(text: str) -> Value:
     """Return a string as it is or, if MessagePack would reject it, as bytes."""
     try:
         text.encode()
     except UnicodeEncodeError:
-        return stored.Builtin("str", [stored.Binary(text.encode(errors="surrogatepass"))])
+        return stored_format.Builtin(
+            "str", [stored_format.Binary(text.encode(errors="surrogatepass"))]
+        )
     return text
 
 
