@@ -1,8 +1,9 @@
 """The feed entries of one attempt that the cluster has not confirmed yet.
 
-The holder of a lease is the only writer of its task's feed, so it knows the position of every
-entry. The cluster skips the positions that it already has. The worker's sender and a step that is
-about to be recorded can therefore send the same entries without waiting for each other.
+The holder of a lease is the only writer of its task's feed, so it knows the *offset* of every
+entry: its number in the feed, from 1. The protocol calls that its position. The cluster skips the
+offsets that it already has. The worker's sender and a step that is about to be recorded can
+therefore send the same entries without waiting for each other.
 """
 
 import threading
@@ -28,22 +29,25 @@ class BufferedEntry(Struct, array_like=True, frozen=True):
     entry: FeedEntry
     size_bytes: int
     """Approximately how much of the buffer it takes."""
-    section_changes: Mapping[str, int] | None = None
-    """The changes of `FeedBatch.notes` that the cluster must store atomically with the entry."""
+    first_offsets: Mapping[str, int] | None = None
+    """By key, where the items of a step or those after a call begin. 0 deletes the key.
+
+    The cluster stores these atomically with the entry; see `FeedBatch.notes`.
+    """
 
 
 class EntrySlice(NamedTuple):
     """Consecutive entries of a feed."""
 
-    preceding_position: int
+    preceding_offset: int
     entries: list[BufferedEntry]
 
 
 class PendingBatch(NamedTuple):
-    """A batch to send, and the position that the cluster's reply will confirm."""
+    """A batch to send, and the offset that the cluster's reply will confirm."""
 
     batch: FeedBatch
-    last_position: int
+    last_offset: int
 
 
 class FeedBuffer:
@@ -51,14 +55,14 @@ class FeedBuffer:
 
     Args:
         token: The fencing token of the attempt's lease.
-        position: The end of the feed when the attempt began.
+        offset: The offset of the feed's last entry when the attempt began.
     """
 
-    def __init__(self, token: int, position: int) -> None:
+    def __init__(self, token: int, offset: int) -> None:
         self.token: Final = token
         self.lock: Final = threading.RLock()
-        self.confirmed = position
-        """The position up to which the cluster has the entries."""
+        self.confirmed = offset
+        """The offset up to which the cluster has the entries."""
         self.entries: Final[list[BufferedEntry]] = []
         """The entries after `confirmed`. Hold `lock` to append one."""
         self.size_bytes = 0
@@ -69,7 +73,7 @@ class FeedBuffer:
 
     @property
     def position(self) -> int:
-        """The position of the newest entry."""
+        """The offset of the newest entry."""
         with self.lock:
             return self.confirmed + len(self.entries)
 
@@ -78,21 +82,26 @@ class FeedBuffer:
         """Whether a new entry can still reach the cluster."""
         return self.error is None and not self.is_closed
 
-    def entries_after(self, position: int) -> EntrySlice:
-        """Return the unconfirmed entries after a position."""
+    def entries_after(self, offset: int) -> EntrySlice:
+        """Return the unconfirmed entries after an offset."""
         with self.lock:
-            preceding_position = max(position, self.confirmed)
-            skipped_count = preceding_position - self.confirmed
-            return EntrySlice(preceding_position, self.entries[skipped_count:])
+            preceding_offset = max(offset, self.confirmed)
+            skipped_count = preceding_offset - self.confirmed
+            return EntrySlice(preceding_offset, self.entries[skipped_count:])
 
-    def merge(self, preceding_position: int, entries: list[BufferedEntry]) -> None:
-        """Append the entries that a child process has forwarded, except those already known."""
+    def merge(self, preceding_offset: int, entries: list[BufferedEntry]) -> None:
+        """Append the entries that a child process has forwarded, except those already known.
+
+        Args:
+            preceding_offset: The offset in the feed after which `entries` begin.
+        """
         with self.lock:
             if self.error is not None:
-                return
-            if preceding_position > self.position:  # The child has sent the gap to the cluster.
-                self.confirm(preceding_position)
-            known_count = self.position - preceding_position
+                return  # No more entries can be written.
+            has_gap = preceding_offset > self.position
+            if has_gap:  # The child has sent the missing entries directly to the cluster.
+                self.confirm(preceding_offset)
+            known_count = self.position - preceding_offset
             new_entries = entries[known_count:]
             self.entries.extend(new_entries)
             self.size_bytes += sum(map(_get_size_bytes, new_entries))
@@ -100,31 +109,35 @@ class FeedBuffer:
     def next_batch(self) -> PendingBatch | None:
         """Return the oldest entries that fit into one batch, or None if the buffer is empty."""
         with self.lock:
-            preceding_position = self.confirmed
+            preceding_offset = self.confirmed
             entries = self.entries[: limits.FEED_BATCH_ENTRIES_MAX]
         if not entries:
             return None
         while len(packed := _pack(entries)) > limits.FEED_BATCH_BYTES_MAX:
             del entries[len(entries) // 2 :]  # The second half waits for a later batch.
-        batch = FeedBatch(self.token, preceding_position, packed, _merge_section_changes(entries))
-        return PendingBatch(batch, last_position=preceding_position + len(entries))
+        batch = FeedBatch(self.token, preceding_offset, packed, _merge_first_offsets(entries))
+        return PendingBatch(batch, last_offset=preceding_offset + len(entries))
 
-    def confirm(self, position: int) -> None:
-        """Drop the entries up to and including a position, because the cluster has them."""
+    def confirm(self, offset: int) -> None:
+        """Drop the entries up to and including an offset, because the cluster has them."""
         with self.lock:
-            if (count := position - self.confirmed) > 0:
+            if (count := offset - self.confirmed) > 0:
                 self.size_bytes -= sum(map(_get_size_bytes, self.entries[:count]))
                 del self.entries[:count]
-                self.confirmed = position
+                self.confirmed = offset
 
-    def apply_reply(self, reply: SettledTask, last_position: int) -> RaftqError | None:
-        """Confirm the batch that ends at `last_position`, or return why the cluster rejected it."""
+    def apply_reply(self, reply: SettledTask, last_offset: int) -> RaftqError | None:
+        """Apply the cluster's reply to the batch that ends at `last_offset`. Return any error.
+
+        Success confirms the batch. An outage leaves the batch in the buffer, to be sent again. Any
+        other error drops all entries.
+        """
         if not reply.error_code:
-            self.confirm(last_position)
+            self.confirm(last_offset)
             return None
         reason = reply.error_message or reply.error_code
         error = error_from_code(reply.error_code, f"the cluster rejected feed items: {reason}", {})
-        if not isinstance(error, OUTAGE):  # After an outage, the batch is sent again.
+        if not isinstance(error, OUTAGE):
             self.drop_all_with_error(error)
         return error
 
@@ -140,10 +153,10 @@ class FeedBuffer:
 
         This is idempotent, so it can be retried.
         """
-        end_position = self.position  # Entries that are added meanwhile must not prolong the loop.
-        while self.confirmed < end_position and (pending := self.next_batch()) is not None:
+        end_offset = self.position  # Entries that are added meanwhile must not prolong the loop.
+        while self.confirmed < end_offset and (pending := self.next_batch()) is not None:
             (reply,) = await client.emit([pending.batch])
-            if (error := self.apply_reply(reply, pending.last_position)) is not None:
+            if (error := self.apply_reply(reply, pending.last_offset)) is not None:
                 raise error
         if self.error is not None:  # An earlier or a concurrent request was rejected.
             raise self.error
@@ -153,10 +166,10 @@ def _pack(entries: list[BufferedEntry]) -> bytes:
     return pack_entries([buffered.entry for buffered in entries])
 
 
-def _merge_section_changes(entries: list[BufferedEntry]) -> dict[str, int]:
-    """Return the section changes of all entries. The last change of each section wins."""
-    changes: dict[str, int] = {}
+def _merge_first_offsets(entries: list[BufferedEntry]) -> dict[str, int]:
+    """Merge the `first_offsets` of all entries. If a key repeats, the latest entry wins."""
+    merged: dict[str, int] = {}
     for buffered in entries:
-        if buffered.section_changes:
-            changes.update(buffered.section_changes)
-    return changes
+        if buffered.first_offsets:
+            merged.update(buffered.first_offsets)
+    return merged

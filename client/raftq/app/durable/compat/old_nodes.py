@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import StepFailure
-from raftq.app.durable.recording.recorder import ReplayMetadata, StepRecorder
+from raftq.app.durable.recording.recorder import ReplayMetadata, RequestStatus, StepRecorder
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.client.methods.base import needing_new_nodes
@@ -25,9 +25,9 @@ class OldNodesRecorder(StepRecorder):
 
     @override
     async def require_step_support(self, driver: StepDriver) -> None:
-        """Stop the run if the nodes are too old to store steps.
+        """Requeue the task and stop the run if the nodes are too old to store steps.
 
-        A lease does not show whether they are, so this reads the task's steps as a test.
+        A lease does not show whether the nodes support steps, so this tries to read some.
         """
         if self.step_count > 0:  # The nodes have already stored a step of this task.
             return
@@ -56,12 +56,12 @@ class OldNodesRecorder(StepRecorder):
         held: Sequence[StepFailure],
         escaped_wait: str | None,
         divergence: str | None,
-    ) -> bool:
-        """Send nothing, and return False, because the nodes cannot store failures.
+    ) -> RequestStatus:
+        """Omit the request that stores failures, because these nodes do not support it.
 
-        Warn if the task may act on a `held` failure, which a replay will then not raise again.
+        Warn if the task has received a failure (`held`), since a replay will not raise it again.
         """
         if held:
             name = held[0].stored.name
             self._attempt.warn("failure_not_recorded", step=name, advice=_UPGRADE_ADVICE)
-        return False
+        return RequestStatus.OMITTED

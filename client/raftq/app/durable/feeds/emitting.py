@@ -49,11 +49,12 @@ class Emitter:
     def emit(self, name: str, value: object, driver: StepDriver) -> None:
         """Add an item, and block if the buffer is full or the rate limit is exceeded.
 
-        An event loop must not be blocked, so there it raises RateLimited once the task is far
-        ahead of its feed.
+        On an event loop, which must not be blocked, raise RateLimited instead once the task has
+        emitted several megabytes more than can be sent.
         """
         writer = self._feed.writer or self._feed.open()
-        if running_loop() is not None:
+        is_on_event_loop = running_loop() is not None
+        if is_on_event_loop:
             self._raise_if_far_ahead(writer, name)
             self._validate_and_buffer(writer, name, value)
             return
@@ -96,7 +97,7 @@ class Emitter:
             await asyncio.sleep(writer.seconds_ahead_of_rate_limit())
 
     def _raise_if_far_ahead(self, writer: FeedWriter, name: str) -> None:
-        """Raise RateLimited if the task is far ahead of the rate limit, or of the cluster.
+        """Raise RateLimited if the task has far exceeded the rate limit, or the buffer's size.
 
         A blocking `emit` on an event loop cannot be slowed down, so only this bounds its backlog.
         """
@@ -113,37 +114,56 @@ class Emitter:
     # ------------------------------------------------------------ the item
 
     def _validate_and_buffer(self, writer: FeedWriter, name: str, value: object) -> bool:
-        """Validate an item, and buffer it if it belongs in the feed. Return whether it does."""
-        # A name that the feed already has was validated then, but secrets must always be masked.
-        is_name_in_feed = type(name) is str and name in writer.latest_size_by_name
-        if self._attempt.secrets or not is_name_in_feed:
+        """Validate an item, and buffer it for sending. Return whether it was buffered.
+
+        An item from a step's function is always buffered, because a replay does not call that
+        function. Any other item is left out while the run is replaying or stopping.
+        """
+        is_name_known_valid = type(name) is str and name in writer.latest_size_by_name
+        if self._attempt.secrets or not is_name_known_valid:  # Secrets must always be masked.
             name = self._validate_and_mask_name(name)
-        if _tokens_of_forking_attempts and self._attempt.token in _tokens_of_forking_attempts:
-            raise NotRunning(
-                "a process that a task has forked cannot emit; emit in the task itself"
-            )
+        if _tokens_of_forking_attempts:  # The set is empty unless a task has forked this process.
+            self._raise_if_forked_by_this_attempt()
         stored = self._encode_value(name, value)
+
         step = self._emitting_step()
         if step is None:
             return self._buffer_outside_steps(writer, name, stored)
-        self._check_may_emit_in(step)
-        # A replayed step does not run, so the item of a step is never a repeat.
-        writer.add(name, stored, step, self._feed.call_number)
+        self._raise_if_step_cannot_emit(step)
+        writer.add(name, stored, step, self._feed.last_call_number)
         return True
+
+    def _raise_if_forked_by_this_attempt(self) -> None:
+        """Raise NotRunning in a process that the task has forked, where nothing sends items."""
+        if self._attempt.token in _tokens_of_forking_attempts:
+            raise NotRunning(
+                "a process that a task has forked cannot emit; emit in the task itself"
+            )
 
     def _buffer_outside_steps(self, writer: FeedWriter, name: str, stored: bytes) -> bool:
         """Buffer an item unless the run is stopping or replaying. Return whether it is buffered."""
         state = self._state
-        if state.stop is not None or state.fatal_error is not None:
+        is_run_stopping = state.stop is not None or state.fatal_error is not None
+        if is_run_stopping:
             return False  # For example, a `finally` block emits while the task is being suspended.
-        # Hooks may still emit, because they use the thread or the asyncio task of the function.
-        if state.has_function_ended and not self._attempt.is_in_task_function:
-            raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
+        if state.has_function_ended:
+            self._raise_unless_called_by_hook()
         if self._feed.is_replaying:
-            writer.withhold_item(name, stored)  # An earlier run has probably sent it.
+            # An earlier run has probably sent the item. If not, `RunFeed.end_replay` sends it.
+            writer.withhold_item(name, stored)
             return False
-        writer.add(name, stored, step=None, call_number=self._feed.call_number)
+        writer.add(name, stored, step=None, call_number=self._feed.last_call_number)
         return True
+
+    def _raise_unless_called_by_hook(self) -> None:
+        """After the task's function has ended, let only the App's hooks emit.
+
+        Hooks use the same thread or asyncio task as the function did. Code that the function has
+        left running uses another one.
+        """
+        is_on_function_thread_or_task = self._attempt.is_in_task_function
+        if not is_on_function_thread_or_task:
+            raise NotRunning("the task's function has ended, so code that outlives it cannot emit")
 
     def _validate_and_mask_name(self, name: object) -> str:
         """Validate a name, and return it as a plain `str` in which secrets are masked."""
@@ -177,13 +197,14 @@ class Emitter:
             return step
         if (run := current_run.get()) is not None and run.token == token:
             return None  # The code has the task's context variables, and is in none of its steps.
-        return self._step_of_other_thread()
+        return self._innermost_running_step()  # This thread lacks the task's context variables.
 
-    def _step_of_other_thread(self) -> DurableOperation | None:
-        """Return the running step, if any, for a thread that lacks the task's context variables.
+    def _innermost_running_step(self) -> DurableOperation | None:
+        """Return the running step with no running step inside it. Raise if there are several.
 
-        For example, a step uploads a file, and the library emits the progress from its own thread.
-        Those items must belong to the step, so that they stay in the feed when a replay skips it.
+        This finds the step of a thread that lacks the task's context variables. For example, a step
+        uploads a file, and the library emits the progress from its own thread. The items must
+        belong to the step, so that they stay in the feed when a replay skips the step.
         """
         running_steps = self._calls.running_steps()
         enclosing_steps = [step.enclosing_step for step in running_steps]
@@ -196,7 +217,7 @@ class Emitter:
             )
         return innermost_steps[0] if innermost_steps else None
 
-    def _check_may_emit_in(self, step: DurableOperation) -> None:
+    def _raise_if_step_cannot_emit(self, step: DurableOperation) -> None:
         """Raise InvalidStep if a step is a SQL transaction, or has ended."""
         is_sql_step = step.resolve_interruption is not None
         if is_sql_step:

@@ -18,8 +18,9 @@ from raftq.app.durable.run.state import RunState
 from raftq.protocol.errors import LeaseLost, RequestError
 from raftq.protocol.versions import Since
 
-_SIZES_AND_SECTIONS: Final = ""
-"""For this item name, `feed_head` returns the sizes of the latest values and the sections."""
+_WRITER_STATE: Final = ""
+"""For this item name, `feed_head` returns what a `FeedWriter` needs, instead of a value."""
+_NO_CALL_NUMBER: Final = 0
 _opening_lock: Final = threading.Lock()
 
 
@@ -35,116 +36,125 @@ class RunFeed:
         self._state: Final = state
         self.writer: FeedWriter | None = None
         """Present once the task has emitted an item, in this run or an earlier one."""
-        self.call_number = 0
+        self.last_call_number = 0
         """The number of the latest call of an operation; see `Note.call_number`."""
-        self._record_ending_replay: StepRecord | None = None
-        """The record of the last call of earlier runs, or None once this run has got past it."""
+        self._last_record_to_replay: StepRecord | None = None
+        """The record of the last call that a replay repeats, or None once this run is past it."""
         self.is_dry_run = False
         """Whether this is a repair's dry run, which leaves the feed as it is."""
 
     @property
     def is_replaying(self) -> bool:
         """Whether the items that the task emits outside of steps are already in its feed."""
-        return self._record_ending_replay is not None or self.is_dry_run
+        return self._last_record_to_replay is not None or self.is_dry_run
 
     @property
-    def _is_past_recorded_calls(self) -> bool:
-        return self._record_ending_replay is None
+    def _has_recorded_calls_ahead(self) -> bool:
+        return self._last_record_to_replay is not None
 
-    async def load(self, driver: StepDriver, records: LoadedRecords, end_position: int) -> None:
-        """Continue the feed of earlier runs, and discard the items that this run emits again.
+    async def load(self, driver: StepDriver, records: LoadedRecords, last_offset: int) -> None:
+        """Continue the feed of earlier runs, and discard their items from code that runs again.
 
-        For example, a worker crashed in a step that had emitted two items. That step has no record
-        and runs again, so its items are discarded. So are those that the task's function emitted
-        after its last recorded call.
+        For example, a worker crashed in a step that had emitted two items. The step has no record
+        and runs again, so its two old items are discarded. The old items that the task's function
+        emitted after its last recorded call are discarded too.
 
         Args:
-            end_position: The position of the feed's last entry, or 0 if it has none.
+            last_offset: The offset of the feed's last entry, or 0 if the feed is empty.
         """
-        last_record = records.last_surely_repeated_call()
-        self._record_ending_replay = last_record
-        self.call_number = last_record.note.call_number if last_record else 0
-        is_feed_empty = end_position == 0
+        last_record_to_replay = records.last_surely_repeated_call()
+        self._last_record_to_replay = last_record_to_replay
+        self.last_call_number = (
+            last_record_to_replay.note.call_number if last_record_to_replay else 0
+        )
+        is_feed_empty = last_offset == 0
         if is_feed_empty:
             return
-        self.writer = await self._resume_writer(driver, end_position)
+        self.writer = await self._resume_writer(driver, last_offset)
         if not self.is_dry_run:  # A repair's dry run must not change the feed.
             self.writer.discard_steps_except(records.finished_names())
-            self.writer.discard_after_call(self.call_number)
+            self.writer.discard_after_call(self.last_call_number)
 
-    async def _resume_writer(self, driver: StepDriver, end_position: int) -> FeedWriter:
-        """Return a writer that continues the feed that the cluster has stored for this task."""
-        request = driver.send(
-            lambda client: client.feed_head(self._attempt.task_id, _SIZES_AND_SECTIONS)
-        )
+    async def _resume_writer(self, driver: StepDriver, last_offset: int) -> FeedWriter:
+        """Read the state of this task's feed from the cluster, and return a writer for the feed."""
+        task_id = self._attempt.task_id
+        request = driver.send(lambda client: client.feed_head(task_id, _WRITER_STATE))
         head = await self._state.abandon_if_lease_is_lost(request)
+        # The protocol's `notes` are the offsets at which earlier runs began to emit in a step, or
+        # after a call. They are unrelated to a record's `Note`.
         return FeedWriter(
             self._attempt,
-            end_position,
+            last_offset,
             latest_size_by_name=head.latest_bytes,
-            first_positions=head.notes,
+            first_offsets=head.notes,
         )
 
     def open(self) -> FeedWriter:
-        """Start the feed of a task that has never emitted."""
+        """Create and return the writer for a task that has never emitted."""
         self._state.require_nodes_since(Since.FEEDS, "emit")
         with _opening_lock:  # The task's threads may emit their first items together.
             if self.writer is None:
                 self.writer = FeedWriter(
-                    self._attempt, position=0, latest_size_by_name={}, first_positions={}
+                    self._attempt, last_offset=0, latest_size_by_name={}, first_offsets={}
                 )
             return self.writer
 
     def number_call(self, operation: DurableOperation) -> None:
-        """Give a call outside of steps the next number, unless the run is still replaying.
+        """Update the feed when the task calls a step, spawn or wait that is not nested in a step.
 
-        The number is stored in the call's record. It shows a later run which items were emitted
-        before the call, and so must stay in the feed.
+        During a replay, a recorded call shows that the items before it are repeats. After the
+        replay, each call gets a number, by which a later run finds the items that followed it.
         """
-        if self._is_past_recorded_calls:
-            self._assign_next_number(operation)
-        else:
+        if self._has_recorded_calls_ahead:
             self.on_replayed_call(operation)
+        else:
+            self._assign_next_number(operation)
 
     def _assign_next_number(self, operation: DurableOperation) -> None:
-        self.call_number += 1
-        operation.note.call_number = self.call_number
+        """Number a call in its note, so that a later run can find the items emitted after it."""
+        self.last_call_number += 1
+        operation.note.call_number = self.last_call_number
 
     def on_replayed_call(self, operation: DurableOperation) -> None:
-        """Drop the items that the replay has withheld, if they precede a recorded call.
+        """If an earlier run has recorded this call, drop the items that were withheld before it.
 
-        The earlier run sent them before it wrote that record, so the feed already has them. After
-        the last recorded call, no more items are withheld.
+        A replay withholds its items as likely repeats. A run sends its items before it writes any
+        record, so a record of the call proves that the feed has them. If this is the last recorded
+        call, later items are new, and are no longer withheld.
         """
-        if operation.is_new and not operation.failed_tries:
-            return  # Without a record, it is still unknown whether the items were sent.
+        has_outcome_record = not operation.is_new
+        has_failed_try_record = bool(operation.failed_tries)
+        if not (has_outcome_record or has_failed_try_record):
+            return
         if self.writer is not None:
-            self.writer.drop_withheld_items()
-        final_record = self._record_ending_replay
-        if final_record is operation.loaded_record or final_record in operation.failed_tries:
+            self.writer.clear_withheld_items()
+        if self._is_last_call_to_replay(operation):
             self._stop_withholding_items()
 
+    def _is_last_call_to_replay(self, operation: DurableOperation) -> bool:
+        """Return whether the last record to replay is an operation's outcome or its failed try."""
+        last_record = self._last_record_to_replay
+        if last_record is None:
+            return False
+        return last_record is operation.loaded_record or last_record in operation.failed_tries
+
     def _stop_withholding_items(self) -> None:
-        self._record_ending_replay = None
+        self._last_record_to_replay = None
 
     def end_replay(self, open_operations: Iterable[DurableOperation]) -> None:
-        """Treat all items as new from now on, even if the task has skipped recorded calls.
+        """Stop withholding items as likely repeats, and send the items withheld so far.
 
         For example, changed code emits an item, and then begins a new step instead of the recorded
-        one. The item was withheld as a likely repeat, so it is sent now.
+        one. The item is new after all. The new step needs a call number, like every call after a
+        replay, so that a later run knows that the item came before the step.
         """
         self._stop_withholding_items()
-        number_before_new_calls = self.call_number  # The withheld items precede the new calls.
-        self._number_new_calls(open_operations)
-        if self.writer is not None:
-            self.writer.send_withheld_items(call_number=number_before_new_calls)
-
-    def _number_new_calls(self, open_operations: Iterable[DurableOperation]) -> None:
-        """Number the new calls outside of steps, which got no number while the run replayed."""
+        call_before_withheld_items = self.last_call_number
         for operation in list(open_operations):
-            has_number = operation.note.call_number != 0
-            if operation.is_new and not operation.is_nested and not has_number:
-                self._assign_next_number(operation)
+            if _lacks_call_number(operation):
+                self._assign_next_number(operation)  # This increases `last_call_number`.
+        if self.writer is not None:
+            self.writer.add_withheld_items(call_number=call_before_withheld_items)
 
     def discard_step(self, name: str) -> None:
         """Discard the items that a step has emitted, before its function runs again."""
@@ -169,3 +179,13 @@ class RunFeed:
             self._state.abandon_and_raise(error.message)
         except RequestError as error:
             self._state.fail_attempt_and_raise(error)
+
+
+def _lacks_call_number(operation: DurableOperation) -> bool:
+    """Return whether an operation needs a `Note.call_number`, and has none yet.
+
+    The number shows a later run which feed items preceded the call. Only new operations outside of
+    steps need one, and those that were called during a replay have not received it.
+    """
+    needs_number = operation.is_new and not operation.is_nested
+    return needs_number and operation.note.call_number == _NO_CALL_NUMBER

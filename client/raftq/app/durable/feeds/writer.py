@@ -1,14 +1,14 @@
 """Appends the items of one run to its task's feed, and marks those that are emitted again.
 
-Every item belongs to a *section* of the task that either runs again as a whole or never does:
+Every item belongs to a part of the task that either runs again as a whole or never does:
 
 - An item from a step's function belongs to that step. It is final once the step has a record.
 - Any other item belongs to the code after the latest call of an operation, which has a number. It
   is final once a later call has a record, because all items are sent before a record is written.
 
-The cluster keeps the position of each section's first item, atomically with that item. A new run
-compares these sections with the records, and writes a marker for each one that is not final, which
-makes readers discard its items. See docs/decisions/feeds.md.
+The cluster stores the offset of each part's first item, atomically with that item. A new run
+compares these parts with the records, and writes a marker for each part that is not final, which
+makes readers discard its items. See docs/decisions/feeds.md, which calls the parts *sections*.
 """
 
 import time
@@ -28,16 +28,16 @@ _ENTRY_OVERHEAD_BYTES: Final = 16
 """What an entry counts towards the limits, in addition to its value and its names."""
 _BURST_SECONDS: Final = 1.0
 """A task that has been quiet may emit this many seconds' worth of items at once."""
-_DELETE_SECTION: Final = 0
-"""The cluster deletes a section whose first position is set to this."""
+_DELETE_KEY: Final = 0
+"""The cluster deletes a key of `BufferedEntry.first_offsets` that is set to this."""
 
 
-class _Section(NamedTuple):
-    """The items of one step, or those between two calls, which are discarded only together."""
+class _FirstItem(NamedTuple):
+    """Where the items of a step begin, or those between two calls. They are discarded together."""
 
     key: str
-    """What the cluster stores it under: "CALL_NUMBER", or "DIGEST_OF_OUTERMOST_STEP:STEP"."""
-    first_position: int
+    """The cluster's key for the offset: "CALL_NUMBER", or "DIGEST_OF_OUTERMOST_STEP:STEP"."""
+    offset: int
 
     @property
     def is_of_step(self) -> bool:
@@ -70,33 +70,34 @@ class FeedWriter:
     The threads of a task may share it.
 
     Args:
-        position: The end of the feed when the attempt began.
+        last_offset: The offset of the feed's last entry when the attempt began.
         latest_size_by_name: The size in bytes of the latest value of each item name.
-        first_positions: By the key of a section, the position of its first item.
+        first_offsets: Where the items of each step, and those after each call, begin in the feed.
+            The keys are those of `_FirstItem`.
     """
 
     def __init__(
         self,
         attempt: DurableAttempt,
-        position: int,
+        last_offset: int,
         latest_size_by_name: Mapping[str, int],
-        first_positions: Mapping[str, int],
+        first_offsets: Mapping[str, int],
     ) -> None:
-        self.buffer: Final = FeedBuffer(attempt.token, position)
+        self.buffer: Final = FeedBuffer(attempt.token, last_offset)
         self.latest_size_by_name: Final = dict(latest_size_by_name)
         self.rate_limit_deadline = 0.0
         """The `time.monotonic` time by which the rate limit allows all items so far."""
         self._control: Final = attempt.control
         self._latest_total_bytes = sum(latest_size_by_name.values())
-        self._sections_by_step: Final[dict[str, _Section]] = {}
-        self._sections_by_call: Final[dict[int, _Section]] = {}
-        """The sections outside of steps, by the number of the call that precedes their items."""
-        for key, first_position in first_positions.items():
-            section = _Section(key, first_position)
-            if section.is_of_step:
-                self._sections_by_step[section.step_name] = section
+        self._first_item_by_step: Final[dict[str, _FirstItem]] = {}
+        self._first_item_after_call: Final[dict[int, _FirstItem]] = {}
+        """For items outside of steps, by the number of the call that precedes them."""
+        for key, offset in first_offsets.items():
+            first_item = _FirstItem(key, offset)
+            if first_item.is_of_step:
+                self._first_item_by_step[first_item.step_name] = first_item
             else:
-                self._sections_by_call[section.call_number] = section
+                self._first_item_after_call[first_item.call_number] = first_item
         self._withheld_items: Final[list[_Item]] = []
         """The items that a replay has emitted since its latest recorded call."""
         self._withheld_bytes = 0
@@ -133,13 +134,15 @@ class FeedWriter:
                 raise NotRunning("the attempt has ended, so code that outlives it cannot emit")
             # The cluster keeps the latest value of each name, and limits their number and size.
             growth_bytes = len(value) - self.latest_size_by_name.get(name, 0)
-            self._check_latest_value_limits(name, self._latest_total_bytes + growth_bytes)
+            self._raise_if_latest_values_exceed_limits(
+                name, self._latest_total_bytes + growth_bytes
+            )
             self._append(name, value, step, call_number)
             self.latest_size_by_name[name] = len(value)
             self._latest_total_bytes += growth_bytes
         self._control.send_feed(buffer)
 
-    def _check_latest_value_limits(self, name: str, total_bytes: int) -> None:
+    def _raise_if_latest_values_exceed_limits(self, name: str, total_bytes: int) -> None:
         """Raise if the feed would have too many names, or their latest values too many bytes."""
         is_new_name = name not in self.latest_size_by_name
         if is_new_name and len(self.latest_size_by_name) >= limits.FEED_NAMES_MAX:
@@ -160,45 +163,42 @@ class FeedWriter:
     ) -> None:
         """Buffer an item, and count it towards the rate limit.
 
-        A *section* is the items of one step, or those between two calls of the task's function.
+        Remember the first item of each step, and the first item after each call outside of steps.
+        If that code has to run again, its items are discarded from that first item on.
         """
-        if step is None:
-            entry = FeedEntry(name, value)
-            is_first_in_section = call_number not in self._sections_by_call
-        else:
-            entry = FeedEntry(name, value, step.name)
-            is_first_in_section = step.name not in self._sections_by_step
+        entry = FeedEntry(name, value, step=None if step is None else step.name)
         size_bytes = len(value) + len(name) + len(entry.step or "") + _ENTRY_OVERHEAD_BYTES
-        if is_first_in_section:
-            self._append_first_in_section(entry, size_bytes, step, call_number)
+        if step is not None and step.name not in self._first_item_by_step:
+            first_item = self._append_first_item(entry, size_bytes, key=_key_of_step(step))
+            self._first_item_by_step[step.name] = first_item
+        elif step is None and call_number not in self._first_item_after_call:
+            first_item = self._append_first_item(entry, size_bytes, key=str(call_number))
+            self._first_item_after_call[call_number] = first_item
         else:
             self.buffer.entries.append(BufferedEntry(entry, size_bytes))
         self.buffer.size_bytes += size_bytes
         self._count_towards_rate_limit(size_bytes)
 
-    def _append_first_in_section(
-        self, entry: FeedEntry, size_bytes: int, step: DurableOperation | None, call_number: int
-    ) -> None:
-        """Buffer the first item of a step or, outside of steps, the first item after a call.
+    def _append_first_item(self, entry: FeedEntry, size_bytes: int, key: str) -> _FirstItem:
+        """Buffer an item, and have the cluster store the item's offset in the feed under `key`.
 
-        The cluster stores its position, so that a later run can discard the items from there on.
+        A later run reads the offset, to discard the items of code that has to run again.
         """
-        self._raise_if_too_many_sections()
-        key = str(call_number) if step is None else _section_key_of_step(step)
-        section = _Section(key, first_position=self.buffer.position + 1)
-        self.buffer.entries.append(
-            BufferedEntry(entry, size_bytes, section_changes={key: section.first_position})
-        )
-        if step is None:
-            self._sections_by_call[call_number] = section
-        else:
-            self._sections_by_step[step.name] = section
+        self._raise_if_too_many_first_items()
+        offset = self.buffer.position + 1
+        self.buffer.entries.append(BufferedEntry(entry, size_bytes, first_offsets={key: offset}))
+        return _FirstItem(key, offset)
 
-    def _raise_if_too_many_sections(self) -> None:
-        section_count = len(self._sections_by_step) + len(self._sections_by_call)
-        if section_count >= limits.FEED_NOTES_MAX:  # Each section takes one of the feed's `notes`.
+    def _raise_if_too_many_first_items(self) -> None:
+        """Raise InvalidStep if the cluster cannot store the offset of one more first item.
+
+        It stores one offset for each step that emits, and one for each call that items follow.
+        """
+        offsets_max = limits.FEED_NOTES_MAX
+        offset_count = len(self._first_item_by_step) + len(self._first_item_after_call)
+        if offset_count >= offsets_max:
             raise InvalidStep(
-                f"the task has emitted items in or between {limits.FEED_NOTES_MAX} steps, which is "
+                f"the task has emitted items in or between {offsets_max} steps, which is "
                 "the limit: continue with run.again"
             )
 
@@ -213,33 +213,37 @@ class FeedWriter:
     # ------------------------------------------------------------ replays
 
     def withhold_item(self, name: str, value: bytes) -> None:
-        """Withhold an item that a replay emits, because an earlier run has probably sent it.
+        """Keep an item of a replay out of the feed, because an earlier run has probably sent it.
 
-        It is dropped if a recorded call follows, and sent if the replay skips its records instead.
+        The item stays in memory until that is certain. If the replay reaches a recorded call, the
+        item is dropped. If the replay begins a new operation instead, the item is sent after all.
         """
         self._withheld_bytes += len(value) + _ENTRY_OVERHEAD_BYTES
-        if not self._has_lost_withheld_items:  # The loss is an error only if they must be sent.
+        # Items above the limit are lost. That raises an error only if they must be sent later.
+        if not self._are_withheld_items_over_limit:
             self._withheld_items.append(_Item(name, value))
 
     @property
-    def _has_lost_withheld_items(self) -> bool:
+    def _are_withheld_items_over_limit(self) -> bool:
         """Whether the withheld items exceed the size of a feed, above which no more are kept."""
         return self._withheld_bytes > limits.FEED_BYTES_MAX
 
-    def drop_withheld_items(self) -> None:
+    def clear_withheld_items(self) -> None:
         self._withheld_items.clear()
         self._withheld_bytes = 0
 
-    def send_withheld_items(self, call_number: int) -> None:
+    def add_withheld_items(self, call_number: int) -> None:
         """Add the items that a replay has withheld as likely repeats, but that turn out to be new.
 
+        Raise InvalidStep instead if the items were too large to be kept in memory.
+
         Args:
-            call_number: The number of the task's last call before it emitted them.
+            call_number: The number of the task's last step, spawn or wait before the items.
         """
         items = list(self._withheld_items)
-        has_lost_items = self._has_lost_withheld_items
-        self.drop_withheld_items()
-        if has_lost_items:
+        was_over_limit = self._are_withheld_items_over_limit
+        self.clear_withheld_items()
+        if was_over_limit:
             raise InvalidStep(
                 f"the replay has emitted more than {limits.FEED_BYTES_MAX} bytes outside of steps, "
                 "and has then skipped recorded steps: emit these items inside a step"
@@ -254,62 +258,63 @@ class FeedWriter:
 
         A nested step keeps its items if its outermost step has a record, since a replay skips both.
         """
-        step_names = list(self._sections_by_step)
+        step_names = list(self._first_item_by_step)
         if not step_names:
             return
         recorded_digests = set(map(_digest, recorded_steps))
         for name in step_names:
-            section = self._sections_by_step[name]
-            is_inside_recorded_step = section.outermost_step_digest in recorded_digests
+            outermost_step_digest = self._first_item_by_step[name].outermost_step_digest
+            is_inside_recorded_step = outermost_step_digest in recorded_digests
             if name not in recorded_steps and not is_inside_recorded_step:
                 self.discard_step(name)
 
     def discard_after_call(self, call_number: int) -> None:
         """Discard the items that were emitted outside of steps after the call with this number.
 
-        Section 3 holds the items between calls 3 and 4, so "after call 3" includes section 3.
+        For 3, these are the items that directly follow call 3, call 4, and so on.
         """
-        numbers = [number for number in self._sections_by_call if number >= call_number]
+        numbers = [number for number in self._first_item_after_call if number >= call_number]
         if not numbers:
             return
-        sections = [self._sections_by_call.pop(number) for number in numbers]
-        first_position = min(section.first_position for section in sections)
-        section_keys = [section.key for section in sections]
+        first_items = [self._first_item_after_call.pop(number) for number in numbers]
+        first_offset = min(item.offset for item in first_items)
+        keys_to_delete = [item.key for item in first_items]
         step_name = None  # These items were emitted outside of steps.
-        self._add_discard_marker(step_name, first_position, section_keys)
+        self._add_discard_marker(step_name, first_offset, keys_to_delete)
 
     def discard_step(self, name: str) -> None:
         """Discard the items of a step, if it has any, because its function runs again."""
-        if (section := self._sections_by_step.get(name)) is not None:
-            self._add_discard_marker(name, section.first_position, [section.key])
-            del self._sections_by_step[name]
+        if (first_item := self._first_item_by_step.get(name)) is not None:
+            self._add_discard_marker(name, first_item.offset, [first_item.key])
+            del self._first_item_by_step[name]
 
     def _add_discard_marker(
-        self, step_name: str | None, first_position: int, section_keys: list[str]
+        self, step_name: str | None, first_offset: int, keys_to_delete: list[str]
     ) -> None:
-        """Buffer an entry that makes the feed's readers discard earlier items.
+        """Buffer an entry that makes the feed's readers discard earlier items, and send the buffer.
 
         Args:
             step_name: The step whose items are discarded, or None for the items outside of steps.
-            first_position: The position of the first item to discard.
-            section_keys: The keys under which the cluster stores where those items begin. It
-                deletes them.
+            first_offset: The offset in the feed of the first item to discard.
+            keys_to_delete: The keys under which the cluster has stored where the discarded items
+                begin. No later run needs those offsets.
         """
-        last_kept_position = first_position - 1
-        marker = FeedEntry(name="", step=step_name, discard_after=last_kept_position)
-        deletions = dict.fromkeys(section_keys, _DELETE_SECTION)
+        last_kept_offset = first_offset - 1
+        marker = FeedEntry(name="", step=step_name, discard_after=last_kept_offset)
+        deletions = dict.fromkeys(keys_to_delete, _DELETE_KEY)
+        buffered_marker = BufferedEntry(marker, size_bytes=0, first_offsets=deletions)
         with self.buffer.lock:
             if self.buffer.is_writable:  # Otherwise the marker could never be sent.
-                self.buffer.entries.append(
-                    BufferedEntry(marker, size_bytes=0, section_changes=deletions)
-                )
+                self.buffer.entries.append(buffered_marker)
         self._control.send_feed(self.buffer)
 
 
-def _section_key_of_step(step: DurableOperation) -> str:
-    """Return the key under which the cluster stores where a step's items begin.
+def _key_of_step(step: DurableOperation) -> str:
+    """Return the key under which the cluster stores the offset of a step's first item.
 
-    It identifies the outermost step too: once that has a record, no step inside it runs again.
+    For "upload" inside "publish", the key is "DIGEST_OF_PUBLISH:upload". A later run needs the
+    digest to check whether "publish" has a record, and the name to discard the items of "upload" if
+    neither step has one.
     """
     outermost = step
     while outermost.enclosing_step is not None:

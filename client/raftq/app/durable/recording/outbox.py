@@ -29,13 +29,13 @@ class PendingMarker(NamedTuple):
     """The marker of a patch, which records that `run.patched` has returned True."""
 
     position: int
-    operation: DurableOperation
-    """The first new operation after that answer."""
+    next_operation: DurableOperation
+    """The first new operation after the call of `run.patched`."""
     skippable_at_step: str
     """The operation whose call lets a replay skip the marker; see `RecordOutbox.add_marker`."""
 
 
-class _StepAndCode(NamedTuple):
+class _StepWithCodeVersion(NamedTuple):
     """Identifies a step together with the version and the patches of the code that called it."""
 
     step_name: str
@@ -56,8 +56,8 @@ class RecordOutbox:
         self._free_positions = count(1)
         self._unrecorded_steps: Final = UnrecordedSteps(send_to_worker=send_started_steps)
         self._has_recorded_markers = False
-        self._starts_with_note: set[_StepAndCode] = set()
-        """The unfinished steps that already have a note with this version and these patches."""
+        self._stored_code_versions: set[_StepWithCodeVersion] = set()
+        """For each unfinished step, the versions and patches that its records already show."""
         self.records: Final[list[FailedStep]] = []
         """The queued records that the cluster stores as failures, such as the tries of a step."""
         self.markers: Final[dict[str, PendingMarker]] = {}
@@ -66,18 +66,23 @@ class RecordOutbox:
         """How many markers this run has added. Each counts towards the task's limit of steps."""
 
     def load(self, records: LoadedRecords) -> None:
-        """Continue after the positions of earlier runs, and remember what those have recorded."""
+        """Continue from the records of earlier runs.
+
+        New positions follow the recorded ones. Also remember whether the task has a patch marker,
+        and which code versions have started its unfinished steps, to store none of them twice.
+        """
         self._free_positions = count(records.last_position + 1)
         self._unrecorded_steps.renumber_after(records.last_position)
         self._has_recorded_markers = bool(records.patch_markers)
-        # One note for each step and version of the code is enough, even across attempts.
-        self._starts_with_note = {
-            _step_and_code(record.name, record.note) for record in records.unfinished_steps
+        self._stored_code_versions = {
+            _step_with_code_version(record.name, record.note) for record in records.unfinished_steps
         }
 
     def take_position(self) -> int:
         """Take the next free position in the order of the task's outcomes."""
         position = next(self._free_positions)
+        # Running steps have provisional positions, at which the worker records them if it has to
+        # kill this process. Those must not collide with the position that is now taken.
         self._unrecorded_steps.renumber_after(position)
         return position
 
@@ -90,20 +95,23 @@ class RecordOutbox:
         self._period_by_position.setdefault(stored.position, (now, now))
         self.records.append(stored)
 
-    def add_marker(self, name: str, operation: DurableOperation, skippable_at_step: str) -> None:
+    def add_marker(
+        self, name: str, next_operation: DurableOperation, skippable_at_step: str
+    ) -> None:
         """Queue the marker of a patch, which records that `run.patched` has returned True.
 
         Args:
             name: The step name under which the marker is stored: a prefix and the patch's name.
-            operation: The first new operation after that answer. The marker is recorded before it.
-            skippable_at_step: The step whose call a replay accepts in place of `run.patched`, so that
-                the `if` can be deleted later. A name that no step has disables this.
+            next_operation: The first new operation after the call of `run.patched`.
+            skippable_at_step: A replay that calls this step may omit the call of `run.patched`.
+                For `if run.patched("tax"): run.step("add_tax", …)` it is "add_tax", so that later
+                code can delete the `if` and keep the step.
         """
-        self.markers[name] = PendingMarker(self.take_position(), operation, skippable_at_step)
+        self.markers[name] = PendingMarker(self.take_position(), next_operation, skippable_at_step)
         self.marker_count += 1
 
     def replace_note(self, stored: FailedStep, note: Note) -> None:
-        """Change the note of a recorded failure. A record replaces the one at its position."""
+        """Queue a copy of a recorded failure with another note, which replaces the original."""
         self.records.append(structs.replace(stored, note=notes.encode(note)))
 
     def withdraw(
@@ -111,23 +119,26 @@ class RecordOutbox:
     ) -> None:
         """Make a failed step run again, by queuing a record of its failure that no replay raises.
 
-        That record only shows that the step has started. It replaces the failure in the cluster, or
-        is added if the failure was never sent.
+        The new record only shows that the step has started. It replaces the failure in the cluster,
+        or is added if the failure was never sent.
 
         Args:
             has_dependents: Whether later records may come from an `except` block for the failure,
-                such as a refund. If the step now succeeds, a replay may skip those.
-            repair_position: If a repair withdraws it, the last position before that repair.
+                such as a refund. If the step now succeeds, a replay may skip those records.
+            repair_position: Only for a repair, the task's last position before the repair. A replay
+                may reorder the calls up to there, because the step now runs again.
         """
-        note = self._note_for_withdrawal(stored)
-        if has_dependents:  # The records between the failure and this position become optional.
-            note.last_dependent_position = self.take_position()
+        call_note = notes.decode(stored.note)
+        if self._must_store_code_version(stored.name, call_note):
+            self._stored_code_versions.add(_step_with_code_version(stored.name, call_note))
+            note = _note_with_only_code_version(call_note)
+        else:
+            note = Note()
+        if has_dependents:
+            position_after_all_records = self.take_position()
+            note.last_dependent_position = position_after_all_records
         note.reordered_until_position = repair_position
-        # An empty note is omitted, because the cluster can evict only failures without a note.
-        encoded = b"" if note == Note() else notes.encode(note)
-        self.records.append(
-            FailedStep(stored.name, stored.position, stored.error, is_replayed=False, note=encoded)
-        )
+        self.records.append(_failure_that_no_replay_raises(stored, note))
 
     def record_as_started(self, stored: FailedStep) -> None:
         """Queue a failure that no replay raises, and that only shows that its step has started."""
@@ -136,7 +147,8 @@ class RecordOutbox:
     def add_unfinished(self, step: DurableOperation, text: str) -> None:
         """Queue the record that a step has started, and was interrupted as `text` describes.
 
-        It may have had its effect, so `run.patched` must not later choose a branch without it.
+        The step may have had its effect. The record keeps a later `run.patched` from choosing a
+        branch that omits the step.
         """
         note = notes.encode(step.note)
         stored = FailedStep(step.name, self.take_position(), text, is_replayed=False, note=note)
@@ -150,36 +162,38 @@ class RecordOutbox:
 
     # ------------------------------------------------------------ which code has started a step
 
-    def _is_from_changed_code(self, call_note: Note) -> bool:
-        """Return whether a call's code has a patch, a raised `version=` or a new name for it."""
-        has_patches = self._has_recorded_markers or call_note.patches or call_note.declared_patches
-        is_renamed = call_note.original_name != ""
-        return bool(has_patches) or call_note.version > FIRST_VERSION or is_renamed
+    def _uses_patches_versions_or_renames(self, call_note: Note) -> bool:
+        """Return whether the task has a patch or a raised `version=`, or the step was renamed."""
+        has_called_patched = bool(call_note.patches)
+        has_declared_patches = bool(call_note.declared_patches)
+        uses_patches = self._has_recorded_markers or has_called_patched or has_declared_patches
+        has_raised_version = call_note.version > FIRST_VERSION
+        is_step_renamed = call_note.original_name != ""
+        return uses_patches or has_raised_version or is_step_renamed
 
-    def _note_for_withdrawal(self, failure: FailedStep) -> Note:
-        """Return a note with the version and the patches that have started a step, or an empty one.
+    def _must_store_code_version(self, step_name: str, call_note: Note) -> bool:
+        """Return whether a withdrawn failure needs a note with the version and patches of its code.
 
         The cluster never evicts a failure with a note, so notes are used sparingly. If version 2
-        fails at "charge" in 100 attempts, this remembers the first, and returns 99 empty notes.
+        fails at "charge" in 100 attempts, only the first failure needs one.
         """
-        call_note = notes.decode(failure.note)
-        if not self._is_from_changed_code(call_note):
-            return Note()
-        start = _step_and_code(failure.name, call_note)
-        if start in self._starts_with_note:
-            return Note()
-        self._starts_with_note.add(start)
-        return _note_of_started_step(call_note)
+        if not self._uses_patches_versions_or_renames(call_note):
+            return False  # The task has only one version of its code so far.
+        return _step_with_code_version(step_name, call_note) not in self._stored_code_versions
 
     # ------------------------------------------------------------ steps that have started
 
     def on_step_started(self, step: DurableOperation) -> None:
-        """Remember a running step, so that the worker can record its start if it has to stop."""
+        """Remember a running step, so that the worker can record its start if it has to stop.
+
+        If the task has several versions of its code, the record's note shows which one has started
+        the step. Otherwise the record gets no note, which allows the cluster to evict it.
+        """
         if step.note.is_nested_or_threaded:
-            return  # A replay may skip such a call, so its start would prove nothing.
-        encoded_note = b""  # Without a note, the cluster can evict the record.
-        if self._is_from_changed_code(step.note):
-            encoded_note = notes.encode(_note_of_started_step(step.note))
+            return  # A replay may skip a nested or threaded call, so its start proves nothing.
+        encoded_note = b""
+        if self._uses_patches_versions_or_renames(step.note):
+            encoded_note = notes.encode(_note_with_only_code_version(step.note))
         self._unrecorded_steps.add(step, encoded_note)
 
     def on_recorded(self, names: Iterable[str]) -> None:
@@ -197,8 +211,17 @@ class RecordOutbox:
         return self._unrecorded_steps.as_interrupted(self.take_position)
 
 
-def _note_of_started_step(call_note: Note) -> Note:
-    """Reduce a call's note to what later code needs to know about a step without an outcome."""
+def _failure_that_no_replay_raises(failure: FailedStep, note: Note) -> FailedStep:
+    """Return a copy of a failure with another note. A replay calls the step instead of raising."""
+    # An empty note is omitted, because the cluster can evict only failures without a note.
+    encoded_note = b"" if note == Note() else notes.encode(note)
+    return FailedStep(
+        failure.name, failure.position, failure.error, is_replayed=False, note=encoded_note
+    )
+
+
+def _note_with_only_code_version(call_note: Note) -> Note:
+    """Reduce a step's note to the fields that show later code which code has started the step."""
     return Note(
         version=call_note.version,
         is_nested_or_threaded=call_note.is_nested_or_threaded,
@@ -208,8 +231,8 @@ def _note_of_started_step(call_note: Note) -> Note:
     )
 
 
-def _step_and_code(step_name: str, note: Note) -> _StepAndCode:
-    return _StepAndCode(
+def _step_with_code_version(step_name: str, note: Note) -> _StepWithCodeVersion:
+    return _StepWithCodeVersion(
         step_name,
         note.version,
         answered_patches=tuple(note.patches or ()),

@@ -19,12 +19,15 @@ class StepReader:
         self._codec: Final = codec
 
     async def read_records(self, driver: StepDriver) -> StepList:
-        """Return the decoded records of earlier runs."""
+        """Return the decoded records of a task whose lease has reported that it has some.
+
+        If the records are gone, the task has finished elsewhere, so the run is abandoned.
+        """
         read = driver.send(lambda client: client.steps(self._task_id))
         stored = await self._state.abandon_if_lease_is_lost(read)
         has_records = bool(stored.steps or stored.failures or stored.restarts)
         if not has_records:
-            # The lease reported records, and the cluster drops them when a task finishes.
+            # The cluster drops the records when a task finishes.
             self._state.abandon_and_raise("the task has finished since it was leased")
         needs_decoding = self._uses_codec or has_encoded(stored)
         if not needs_decoding:

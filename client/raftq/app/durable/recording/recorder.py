@@ -5,6 +5,7 @@ On nodes that cannot store failures, `compat/old_nodes.py` replaces some of thes
 
 import time
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import structs
@@ -26,6 +27,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.protocol import limits
 from raftq.protocol.commands import AnyWaitItem, EnqueuePart, SuspendItem, WaitItem
 from raftq.protocol.errors import Conflict, LeaseLost, RequestError
+from raftq.protocol.options import NewTask
 from raftq.protocol.steps import (
     TEMPORARY_DIVERGENCE_PREFIX,
     FailedStep,
@@ -36,7 +38,7 @@ from raftq.protocol.steps import (
 )
 
 T = TypeVar("T")
-_PeriodByPosition: TypeAlias = dict[int, tuple[float, float]]
+_TimesByPosition: TypeAlias = dict[int, tuple[float, float]]
 """When each call began and ended, by `time.monotonic`."""
 
 
@@ -47,6 +49,13 @@ class ReplayMetadata(NamedTuple):
     """The unrecorded failures that the task had received before it called the step."""
     position: int
     note: bytes
+
+
+class RequestStatus(Enum):
+    """Whether a request was sent, or was omitted without any `await`."""
+
+    SENT = auto()
+    OMITTED = auto()
 
 
 class StepRecorder:
@@ -76,7 +85,7 @@ class StepRecorder:
         self._uses_codec: Final = attempt.app._codecs.is_active
         self._recorded_step_count = 0
         """It excludes the patch markers of this run, which the outbox counts."""
-        self._divergence_in_cluster = ""
+        self._stored_divergence_text = ""
         """The divergence that the cluster has now. This run may replace or clear it."""
         self.value_bytes_max: Final = attempt.app._codecs.step_bytes_max
         self.earlier_divergence = ""
@@ -90,8 +99,8 @@ class StepRecorder:
         """Start from the steps and the divergence that earlier runs have stored."""
         self._restart_advice.load(stored)
         self._recorded_step_count = len(stored.steps)
-        self.earlier_divergence = stored.divergence  # This one stays as it is for the whole run.
-        self._divergence_in_cluster = stored.divergence
+        self.earlier_divergence = stored.divergence  # It stays the same for the whole run.
+        self._stored_divergence_text = stored.divergence  # `flush` updates it.
 
     @property
     def step_count(self) -> int:
@@ -102,22 +111,26 @@ class StepRecorder:
     def has_unsent_records(self) -> bool:
         """Whether `flush` has something to send, apart from held failures."""
         has_records = bool(self._outbox.records or self._outbox.markers)
-        return has_records or self._divergence_update() is not None
+        return has_records or self._unsent_divergence_text() is not None
 
-    def _divergence_update(self) -> str | None:
-        """Return the divergence to send, or None if the cluster's is up to date. "" clears it."""
-        divergence = self._divergence_to_show()
-        return None if divergence == self._divergence_in_cluster else divergence
+    def _unsent_divergence_text(self) -> str | None:
+        """Return the text that must replace the task's divergence in the cluster, or else None.
 
-    def _divergence_to_show(self) -> str:
-        """Return the text that shows operators how a replay differed from the records, or ""."""
+        The text is "" if the stored divergence must be cleared.
+        """
+        current_text = self._current_divergence_text()
+        return None if current_text == self._stored_divergence_text else current_text
+
+    def _current_divergence_text(self) -> str:
+        """Return the text that shows operators how a replay differed from the records, or "".
+
+        This run's divergence comes first, then a permanent one that is already stored. A changed
+        order of concurrent operations comes last, because a divergence may be its cause.
+        """
         if self._state.divergence:
             return self._state.divergence
-        stored = self._divergence_in_cluster
-        # A worker with outdated code stores a temporary one, which the next good replay clears.
-        if stored != "" and not stored.startswith(TEMPORARY_DIVERGENCE_PREFIX):
-            return stored
-        # A changed order of concurrent operations comes last, because a divergence may cause it.
+        if _is_permanent_divergence(self._stored_divergence_text):
+            return self._stored_divergence_text
         return self._state.changed_order_message or ""
 
     async def require_step_support(self, driver: StepDriver) -> None:
@@ -141,34 +154,44 @@ class StepRecorder:
     async def record_value(
         self, driver: StepDriver, step: DurableOperation, value: bytes
     ) -> RecordedStep:
-        """Record a step's serialized value, enqueue its follow-ups, and return the record.
+        """Record a step's serialized value, and return the record.
 
-        If the cluster already has a record of the step, that one is returned instead.
+        The same request enqueues the tasks that the step has started, its `follow_ups`. If the
+        cluster already has a record of the step, that record is returned instead.
         """
         ended_at = time.monotonic()
         self.raise_if_too_large(step, value)
-        encoded, follow_ups = value, step.follow_ups
-        if self._uses_codec:  # For example, encryption.
-            encoding = self._codec.encode(
-                step.name, value, follow_ups, may_block=driver.is_blocking
-            )
-            encoded, follow_ups = await self._state.fail_attempt_on_codec_error(encoding)
+        if not self._uses_codec:
+            return await self._store_value(driver, step, value, step.follow_ups, ended_at)
 
+        # The App has a codec, such as encryption: encode the request, and decode the reply.
+        may_block = driver.is_blocking
+        encoded_value, encoded_follow_ups = await self._state.fail_attempt_on_codec_error(
+            self._codec.encode(step.name, value, step.follow_ups, may_block=may_block)
+        )
+        record = await self._store_value(driver, step, encoded_value, encoded_follow_ups, ended_at)
+        return await self._state.fail_attempt_on_codec_error(
+            self._codec.decode_reply(record, sent=encoded_value, plain=value, may_block=may_block)
+        )
+
+    async def _store_value(
+        self,
+        driver: StepDriver,
+        step: DurableOperation,
+        value: bytes,
+        tasks_to_enqueue: Sequence[tuple[str, NewTask]],
+        ended_at: float,
+    ) -> RecordedStep:
+        """Store a step's value at the next position, enqueue its tasks, and return the record."""
         # A replay will not call this step's function, so failures inside it need no record.
         self._failures.drop_nested(step)
         self._assign_position(driver, step)
-        follow_ups_by_queue = in_parts(follow_ups) if follow_ups else ()
-        reply = await self._checkpoint(driver, step, ended_at, encoded, follow_ups_by_queue)
-        self._remember_step(reply.step, is_new=reply.is_new)
+        tasks_by_queue = in_parts(tasks_to_enqueue) if tasks_to_enqueue else ()
+        reply = await self._send_step_record(driver, step, ended_at, value, tasks_by_queue)
+        self._count_and_remember_step(reply.step, is_new=reply.is_new)
         if self.simulates_crash_after_step:
             self._state.abandon_and_raise(f"the test killed the worker after step {step.name!r}")
-
-        if not self._uses_codec:
-            return reply.step
-        decoding = self._codec.decode_reply(
-            reply.step, sent=encoded, plain=value, may_block=driver.is_blocking
-        )
-        return await self._state.fail_attempt_on_codec_error(decoding)
+        return reply.step
 
     def _assign_position(self, driver: StepDriver, step: DurableOperation) -> None:
         """Give a step the next position. Concurrent steps return to the task in that order."""
@@ -176,7 +199,7 @@ class StepRecorder:
         if driver.turns is not None:  # Only async operations can be concurrent.
             driver.turns.queue_for_return(step)
 
-    def _remember_step(self, step: RecordedStep, *, is_new: bool) -> None:
+    def _count_and_remember_step(self, step: RecordedStep, *, is_new: bool) -> None:
         """Count a recorded step towards the task's limit, and keep its name for error messages.
 
         Args:
@@ -186,26 +209,25 @@ class StepRecorder:
             self._recorded_step_count += 1
         self._restart_advice.add(step)
 
-    async def _checkpoint(
+    async def _send_step_record(
         self,
         driver: StepDriver,
         step: DurableOperation,
         ended_at: float,
         value: bytes = b"",
-        children: Sequence[EnqueuePart] = (),
+        tasks_by_queue: Sequence[EnqueuePart] = (),
     ) -> Recorded:
-        """Store a step or a patch marker, and enqueue its `children`, in one request.
+        """Store a step or a patch marker, and enqueue the tasks that it has started, atomically.
 
         The request includes the unrecorded failures that the task had caught before the call,
-        because a replay must raise them again to reach it.
+        because a replay must raise them again to reach the call.
 
         Args:
             ended_at: When the step ended, by `time.monotonic`, for its recorded duration.
         """
         metadata = self._replay_metadata(step)
         stored_failures = [failure.stored for failure in metadata.caught_failures]
-        periods = self._periods_of(stored_failures)
-        periods[step.position] = _period_of_step(step, ended_at)
+        times = self._start_and_end_times(step, ended_at, stored_failures)
         reply = await self._send(
             driver,
             f"step {step.name!r}",
@@ -213,13 +235,14 @@ class StepRecorder:
                 self._attempt.token,
                 step.name,
                 value,
-                children=children,
+                children=tasks_by_queue,
                 position=metadata.position,
-                note=self._note_to_send(metadata.note, value),
+                note=self._mark_note_if_value_is_offloaded(metadata.note, value),
                 failures=stored_failures,
-                durations=self._as_durations(periods),
+                durations=self._durations_as_of_now(times),
             ),
         )
+        # The cluster now has these records, so nothing must send them again.
         if metadata.caught_failures:  # Most steps have none, and need not take the lock.
             self._failures.on_recorded(metadata.caught_failures)
         self._outbox.on_recorded([*(failure.name for failure in stored_failures), step.name])
@@ -232,8 +255,11 @@ class StepRecorder:
         caught_failures = self._failures.held_before(step) if may_follow_failure else []
         return ReplayMetadata(caught_failures, step.position, notes.encode(step.note))
 
-    def _note_to_send(self, note: bytes, encoded_value: bytes) -> bytes:
-        """Return a step's note, which the codec marks if it has offloaded the step's value."""
+    def _mark_note_if_value_is_offloaded(self, note: bytes, encoded_value: bytes) -> bytes:
+        """Return a step's note, marked as encoded if a codec has stored the value elsewhere.
+
+        A worker of an older release then fails on the note, before it calls the task's function.
+        """
         return self._codec.note_for(encoded_value, note) if self._uses_codec else note
 
     # ------------------------------------------------------------ waits
@@ -265,7 +291,7 @@ class StepRecorder:
         step = await self._send(driver, f"step {item.name!r}", request)
         if step is not None:
             self.has_new_steps = True
-            self._remember_step(step, is_new=True)
+            self._count_and_remember_step(step, is_new=True)
         return step
 
     async def rerecord_with_earliest_signal(
@@ -298,10 +324,11 @@ class StepRecorder:
         has_markers = bool(self._outbox.markers)
         if has_markers:
             await self._record_markers_unless_run_failed(driver)
-        divergence = self._divergence_update()
+        divergence = self._unsent_divergence_text()
         has_more_to_send = held or self._outbox.records or escaped_wait or divergence is not None
         if has_more_to_send:
-            return await self._send_failures_and_outbox(driver, held, escaped_wait, divergence)
+            status = await self._send_failures_and_outbox(driver, held, escaped_wait, divergence)
+            return status is RequestStatus.SENT
         return has_markers
 
     async def _record_markers_unless_run_failed(self, driver: StepDriver) -> None:
@@ -322,18 +349,18 @@ class StepRecorder:
     async def _record_marker(self, driver: StepDriver, name: str) -> None:
         """Record that `run.patched` has returned True, as a step `name` without a value.
 
-        `run.patched` is not an operation, so the marker is a copy of the first new operation after
-        it.
+        Storing a step requires an operation, and `run.patched` has none. So this copies the first
+        new operation after `run.patched`, and gives the copy the marker's name and position.
         """
         pending = self._outbox.markers[name]
         marker = structs.replace(
-            pending.operation,
+            pending.next_operation,
             name=name,
             note=_note_of_marker(pending),
             position=pending.position,
             began_at=0.0,  # This means "never started", so the recorded duration is zero.
         )
-        await self._checkpoint(driver, marker, ended_at=time.monotonic())
+        await self._send_step_record(driver, marker, ended_at=time.monotonic())
 
     async def _send_failures_and_outbox(
         self,
@@ -341,7 +368,7 @@ class StepRecorder:
         held: Sequence[StepFailure],
         escaped_wait: str | None,
         divergence: str | None,
-    ) -> bool:
+    ) -> RequestStatus:
         """Store the outbox's records and the `held` failures in one request.
 
         Args:
@@ -351,7 +378,7 @@ class StepRecorder:
                 and None leaves it.
 
         Returns:
-            Whether a request was sent. Only `OldNodesRecorder` returns False.
+            Always SENT. Only `OldNodesRecorder` omits the request.
         """
         queued = list(self._outbox.records)  # More may be added during the request.
         failures = queued + [failure.stored for failure in held]
@@ -363,7 +390,9 @@ class StepRecorder:
                 failures,
                 escaped_wait=escaped_wait,
                 divergence=divergence,
-                durations=self._as_durations(self._periods_of(failures)),
+                durations=self._durations_as_of_now(
+                    self._start_and_end_times_of_failures(failures)
+                ),
             ),
         )
         self._failures.on_recorded(held)  # Do not send the held ones again.
@@ -371,35 +400,54 @@ class StepRecorder:
         self._outbox.on_recorded([failure.name for failure in failures])
         self._outbox.remove_sent(queued)  # Do not send the queued ones again.
         if divergence is not None:
-            self._divergence_in_cluster = divergence
-        return True
+            self._stored_divergence_text = divergence
+        return RequestStatus.SENT
 
     # ------------------------------------------------------------ all requests
 
-    def _periods_of(self, failures: Sequence[FailedStep]) -> _PeriodByPosition:
+    def _start_and_end_times(
+        self, step: DurableOperation, ended_at: float, failures: Sequence[FailedStep]
+    ) -> _TimesByPosition:
+        """Return when a step, and the failed calls that are sent with it, began and ended."""
+        times = self._start_and_end_times_of_failures(failures)
+        # A step that has called no function has taken no time.
+        began_at = step.began_at if step.has_started else ended_at
+        times[step.position] = (began_at, ended_at)
+        return times
+
+    def _start_and_end_times_of_failures(self, failures: Sequence[FailedStep]) -> _TimesByPosition:
         """Return when the failed calls began and ended, by position, as far as that is known."""
-        periods = self._failures.period_by_position
+        known_times = self._failures.period_by_position
         return {
-            failure.position: period
+            failure.position: start_and_end
             for failure in failures
-            if (period := periods.get(failure.position))
+            if (start_and_end := known_times.get(failure.position))
         }
 
-    def _as_durations(self, periods: _PeriodByPosition) -> list[StepDuration]:
-        """Convert periods to (position, duration_ms, ended_ms_ago), which needs no common clock."""
+    def _durations_as_of_now(self, times: _TimesByPosition) -> list[StepDuration]:
+        """Convert start and end times to (position, duration_ms, ended_ms_ago), for a request.
+
+        The result is relative to now, because the cluster does not share this worker's clock.
+        """
         if not self._attempt.nodes_store_feeds:
             return []  # Nodes that are too old for feeds cannot store durations either.
         now = time.monotonic()
         return [
             (position, round(1_000 * (ended_at - began_at)), round(1_000 * (now - ended_at)))
-            for position, (began_at, ended_at) in periods.items()
+            for position, (began_at, ended_at) in times.items()
         ]
 
     async def _send(self, driver: StepDriver, what: str, request: Request[T]) -> T:
-        """Send a request that writes a record. Stop the run or raise InvalidStep if it fails.
+        """Send the feed's buffered items, and then a request that writes a record.
+
+        The run stops if its lease is lost, or if the nodes are too old for the request.
 
         Args:
             what: Names the record in an error message, as in "step 'charge'".
+
+        Raises:
+            Conflict: The record enqueues a task whose unique key is in use.
+            InvalidStep: The cluster has rejected the record for any other reason.
         """
         # Send emitted items first: once a step is recorded, no replay runs it to emit them again.
         await self._feed.flush(driver)
@@ -410,19 +458,24 @@ class StepRecorder:
         except RequestError as error:
             self._state.requeue_and_raise_if_nodes_too_old(error)
             if isinstance(error, Conflict):
-                raise  # A child's unique key is taken. That is not a misuse, and may change.
+                raise  # This is no mistake in the step, and the key may become free.
             raise InvalidStep(f"{what} was not recorded: {error.message}") from None
 
 
-def _period_of_step(step: DurableOperation, ended_at: float) -> tuple[float, float]:
-    """Return when a step began and ended. One that called no function took no time."""
-    began_at = step.began_at if step.has_started else ended_at
-    return began_at, ended_at
+def _is_permanent_divergence(text: str) -> bool:
+    """Return whether a stored text is a divergence that stays even if a later replay matches.
+
+    A worker with outdated code stores a temporary divergence instead, which such a replay clears.
+    """
+    return text != "" and not text.startswith(TEMPORARY_DIVERGENCE_PREFIX)
 
 
 def _note_of_marker(marker: PendingMarker) -> Note:
-    """Return the note of a patch marker, which shares a part of the next operation's note."""
-    next_call = marker.operation.note
+    """Return the note of a patch marker, which records that `run.patched` has returned True.
+
+    `run.patched` has no note of its own, so most fields come from the operation that follows it.
+    """
+    next_call = marker.next_operation.note
     return Note(
         # Which code made the call.
         version=next_call.version,
@@ -432,6 +485,6 @@ def _note_of_marker(marker: PendingMarker) -> Note:
         is_from_subtask=next_call.is_from_subtask,
         called_after_position=next_call.called_after_position,
         woken_at_run_ms=next_call.woken_at_run_ms,
-        # Where code without the patch may pass the marker.
+        # A replay that calls this step may omit `run.patched`, so that the `if` can be deleted.
         skippable_at_step=marker.skippable_at_step,
     )

@@ -46,10 +46,10 @@ class TransactionGuard:
         self._execute: Final = execute
         self._rejection_message: str | None = None
         if self._is_mysql:
-            self._check_mysql_has_transactions(table)
+            self._raise_if_mysql_cannot_roll_back(table)
             execute("SAVEPOINT raftq_step")
 
-    def _check_mysql_has_transactions(self, table: str) -> None:
+    def _raise_if_mysql_cannot_roll_back(self, table: str) -> None:
         """Raise InvalidStep if MySQL could not roll back a write to `table`."""
         settings = self._execute(_MYSQL_SETTINGS.format(table)).fetchall()
         ((is_autocommit, unsafe_engine),) = settings  # The engine is NULL if it has transactions.
@@ -87,7 +87,8 @@ class TransactionGuard:
 
         Args:
             has_open_savepoint: Whether the function has left a savepoint of its own open.
-                Releasing the guard's would release that one too, so the MySQL check is skipped.
+                The MySQL check is then skipped, because it releases the guard's savepoint, which
+                would release the function's savepoint too.
         """
         if self._rejection_message is not None:
             raise InvalidStep(self._rejection_message)

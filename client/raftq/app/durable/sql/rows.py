@@ -1,7 +1,7 @@
 """The row that a SQL step keeps in the application's database, and what a bridge must provide."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 from uuid import UUID
 
 from msgspec import Struct
@@ -10,7 +10,6 @@ from raftq.app.errors import InvalidStep
 from raftq.client.arguments.times import Duration, milliseconds
 from raftq.client.async_client import now_ms
 from raftq.protocol.errors import RaftqError
-from raftq.protocol.replies import TaskStatus
 
 ANY_SEQUENCE: Final = 0
 """An operator sets this to let a later task with the same id use a row."""
@@ -23,6 +22,13 @@ POSTGRESQL_LIMITS: Final = (
 server ends its transaction before the next worker stops waiting for the row."""
 _CONFLICT_CODES: Final = frozenset({"40001", "40P01", 1020, 1213})
 """The SQLSTATEs of a serialization failure and of a deadlock, and their numbers in MariaDB."""
+
+
+class TaskIdentity(NamedTuple):
+    """Distinguishes a task from earlier tasks that had the same id."""
+
+    sequence: int
+    enqueued_at_ms: int
 
 
 class StepRow(Struct, frozen=True):
@@ -42,6 +48,11 @@ class StepRow(Struct, frozen=True):
     """The task's version and the digest of the step's arguments, or an empty string."""
     value: bytes | None
     """The value, or None if the step has not committed. It may be encrypted, but not offloaded."""
+
+    @property
+    def is_fence(self) -> bool:
+        """Whether the row was written without a value, only to keep a run from committing."""
+        return self.value is None
 
 
 class RowWrite(Struct, frozen=True):
@@ -103,15 +114,15 @@ def cutoff_ms(older_than: Duration) -> int:
     return now_ms() - milliseconds(older_than)
 
 
-def check_is_same_task(row: StepRow, status: TaskStatus) -> None:
+def raise_if_committed_by_earlier_task(row: StepRow, task: TaskIdentity) -> None:
     """Raise InvalidStep if an earlier task with the same id has committed this row.
 
     The new task may be the same work, enqueued again after a restore, or it may be other work.
     Skipping the step and repeating it could therefore both be wrong.
     """
     # A recreated cluster repeats its sequence numbers, so the enqueue times are compared too.
-    has_same_sequence = row.sequence == status.sequence
-    is_enqueued_later = status.enqueued_at_ms > row.enqueued_at_ms
+    has_same_sequence = row.sequence == task.sequence
+    is_enqueued_later = task.enqueued_at_ms > row.enqueued_at_ms
     is_same_task = has_same_sequence and not is_enqueued_later
     is_allowed_by_operator = row.sequence == ANY_SEQUENCE
     if is_same_task or is_allowed_by_operator:

@@ -31,8 +31,9 @@ from raftq.app.durable.sql.rows import (
     RowWrite,
     StepDatabase,
     StepRow,
-    check_is_same_task,
+    TaskIdentity,
     is_conflict,
+    raise_if_committed_by_earlier_task,
 )
 from raftq.app.errors import CodecError, InvalidStep, UnreadableResult
 from raftq.app.errors.frozen import replaced_by
@@ -135,8 +136,8 @@ class Transaction:
         self._idempotency_key: Final = idempotency_key
         self._step: DurableOperation
         """The operation, which the runner creates later and passes to either public method."""
-        self._task_status: TaskStatus | None = None
-        """Its sequence number and enqueue time distinguish this task from others with its id."""
+        self._task_identity: TaskIdentity | None = None
+        """It is read from the cluster once, before the step's row."""
         self._committed_value: bytes | None = None
         """The step's encoded value, once it is known to have committed."""
         self._must_not_commit = False
@@ -146,8 +147,9 @@ class Transaction:
     async def perform(self, step: DurableOperation) -> Outcome:
         """Perform the step, and return its outcome.
 
-        An error after the commit, for example while the value is recorded, bypasses the task's
-        `except` blocks, which could refund a debit that stands. It fails the attempt instead.
+        An error after the commit, for example while the value is recorded, fails the attempt. The
+        task's `except` blocks must not receive the error: they could refund a debit that has
+        committed, as if it had failed.
         """
         self._step = step
         try:
@@ -156,14 +158,14 @@ class Transaction:
             has_committed = self._committed_value is not None
             if not has_committed:
                 raise
-            self._raise_attempt_failure(error)  # For example, the task's steps have no more space.
+            self._fail_attempt_and_raise(error)
 
     async def resolve_interruption(self, step: DurableOperation) -> None:
         """After a cancellation or a time limit, find out whether the step has committed.
 
-        If it has not, ensure that it never will, and return, so that the task may handle the
-        interruption. If it has, the task must not regard it as failed: record the value and stop
-        the run, so that the next run receives the value.
+        If the step has committed, the task must not treat it as failed. So record the value and
+        stop the run, and the next run receives the value. Otherwise prevent a later commit and
+        return, so that the task may handle the interruption.
         """
         self._step = step
         self._must_not_commit = True
@@ -189,7 +191,7 @@ class Transaction:
     async def _fence_or_record_commit(self) -> bool:
         """Prevent a later commit, or record an earlier one. Return whether the step has committed.
 
-        If this fails or is interrupted, the outcome stays unknown, so the attempt fails.
+        If this method fails or is interrupted, the step's outcome is unknown, so the attempt fails.
         """
         try:
             committed_value = await self._fence_and_read_value()
@@ -197,10 +199,10 @@ class Transaction:
             if committed_value is not None and not is_recorded:
                 await self._recorder.record_value(self._driver, self._step, committed_value)
         except Exception as error:
-            self._raise_attempt_failure(error)
+            self._fail_attempt_and_raise(error)
         except BaseException:  # For example, a second cancellation.
-            in_doubt = self._in_doubt_error("it was interrupted again")
-            self._state.stop_unless_stopped(Stop(in_doubt.message, error=in_doubt))
+            unknown_outcome = self._unknown_outcome_error("it was interrupted again")
+            self._state.stop_unless_stopped(Stop(unknown_outcome.message, error=unknown_outcome))
             raise
         return committed_value is not None
 
@@ -212,7 +214,8 @@ class Transaction:
         """Commit the step at most once. Return (encoded value, None) or (None, error).
 
         An error does not prove that nothing has committed: the reply to the commit may be lost, or
-        a thread that has timed out may still commit. So the step is fenced before it fails.
+        a thread that has timed out may still commit. So after an error, prevent a later commit and
+        read the step's row. If the row has a value, return the value instead of the error.
         """
         value_or_error = await self._commit_with_conflict_retries(call, timeout_seconds)
         if not isinstance(value_or_error, Exception):
@@ -241,7 +244,7 @@ class Transaction:
         tries = 0
         while True:
             self._state.raise_if_stopped()
-            row = await self._retry_or_fail_attempt(self._load_row_and_committed_value)
+            row = await self._retry_or_fail_attempt(self._read_row_and_remember_value)
             if self._committed_value is not None:  # An earlier or a concurrent run has committed.
                 return self._committed_value
             value_or_error = await self._call_in_transaction(call, row, timeout_seconds)
@@ -251,7 +254,7 @@ class Transaction:
             tries += 1
             if tries == CONFLICT_TRIES_MAX or not is_conflict(value_or_error):
                 return value_or_error
-            await self._pause(tries)
+            await self._sleep_before_next_try(tries)
 
     async def _call_in_transaction(
         self, call: Call, old_row: StepRow | None, timeout_seconds: float | None
@@ -280,7 +283,10 @@ class Transaction:
         return encoded_value
 
     def _validate_and_encode(self, value: object) -> bytes:
-        """Encode the step's value. Whatever could fail after the commit must fail here instead."""
+        """Validate and encode the value of the step's function, before the transaction commits.
+
+        A value that cannot be recorded must raise now, while the transaction can still roll back.
+        """
         name = self._step.name
         if inspect.iscoroutine(value):
             value.close()
@@ -295,10 +301,10 @@ class Transaction:
             )
         stored = self._encode(value)
         self._recorder.raise_if_too_large(self._step, stored)
-        self._check_is_decodable(stored)
+        self._raise_if_not_decodable(stored)
         return stored
 
-    def _check_is_decodable(self, stored: bytes) -> None:
+    def _raise_if_not_decodable(self, stored: bytes) -> None:
         """Raise InvalidStep if a value cannot be read back as the type that the step returns."""
         try:
             self._value_type.decode(stored, "step", self._step.name)
@@ -319,26 +325,48 @@ class Transaction:
         return self._committed_value  # Reading the row for the fence may have set it.
 
     async def _write_fence_unless_committed(self) -> None:
-        """Give the row a new revision, so that every pending compare-and-swap of it fails."""
-        row = await self._load_row_and_committed_value()
+        """Remember the step's value if it has committed, or else keep it from committing later.
+
+        The fence is a new revision of the row. It makes every pending compare-and-swap fail.
+        """
+        row = await self._read_row()
+        self._remember_value_if_committed(row)
         if self._committed_value is None:
             await self._query(self._database.write, self._next_revision(row, value=None))
 
-    async def _load_row_and_committed_value(self) -> StepRow | None:
-        """Return the step's row, if it exists, and set `_committed_value` if it has a value."""
-        if self._task_status is None:  # It identifies this task's rows, so it is read only once.
-            self._task_status = await self._read_status_or_abandon_run()
-        row: StepRow | None = await self._query(self._database.read, self._row_id)
-        if row is None:
-            return None
-        if row.value is None:  # A newer attempt may have written this fence against this worker.
-            await self._abandon_run_if_lease_is_lost()
-        else:
-            check_is_same_task(row, self._task_status)
-            # This only undoes the codecs, such as encryption. The value stays serialized.
-            self._committed_value = self._codecs.decode_inline(row.value)
-            self._diverge_if_arguments_changed(row)
+    async def _read_row_and_remember_value(self) -> StepRow | None:
+        """Return the step's row, if it exists, and remember its value if the step has committed."""
+        row = await self._read_row()
+        self._remember_value_if_committed(row)
         return row
+
+    async def _read_row(self) -> StepRow | None:
+        """Return the step's row from the application's database, or None if it has no row yet.
+
+        A newer attempt may have written the row as a fence, to keep this worker from committing.
+        So after reading a fence, abandon the run if this worker has lost its lease.
+        """
+        if self._task_identity is None:  # It is needed to validate the row, and to write one.
+            status = await self._read_status_or_abandon_run()
+            self._task_identity = TaskIdentity(status.sequence, status.enqueued_at_ms)
+        row: StepRow | None = await self._query(self._database.read, self._row_id)
+        if row is not None and row.is_fence:
+            await self._abandon_run_if_lease_is_lost()
+        return row
+
+    def _remember_value_if_committed(self, row: StepRow | None) -> None:
+        """If the step's row has a value, store it in `_committed_value`.
+
+        Raise if the value belongs to an earlier task with the same id. Report a divergence if the
+        step has committed with other arguments than those of this call.
+        """
+        if row is None or row.value is None:
+            return
+        assert self._task_identity is not None  # It was read before the row.
+        raise_if_committed_by_earlier_task(row, self._task_identity)
+        # This only undoes the codecs, such as encryption. The value stays serialized.
+        self._committed_value = self._codecs.decode_inline(row.value)
+        self._diverge_if_arguments_changed(row)
 
     async def _abandon_run_if_lease_is_lost(self) -> None:
         await self._read_status_or_abandon_run()
@@ -367,15 +395,15 @@ class Transaction:
 
         With a `value` of None it is a fence: only its new revision matters.
         """
-        status = self._task_status
-        assert status is not None  # It was read before `old_row`.
+        task = self._task_identity
+        assert task is not None  # It was read before `old_row`.
         row = StepRow(
             id=self._row_id,
             task_id=self._attempt.task_id,
             step=self._step.name,
             revision=uuid4(),
-            sequence=status.sequence,
-            enqueued_at_ms=status.enqueued_at_ms,
+            sequence=task.sequence,
+            enqueued_at_ms=task.enqueued_at_ms,
             written_at_ms=now_ms(),
             arguments=self._arguments_column,
             # Only a value with content passes through the codecs. None and b"" are stored as is.
@@ -396,7 +424,7 @@ class Transaction:
         if committed_version != current_version:
             return  # Another version of the task may pass other arguments.
         if self._step.note.is_nested_or_threaded:
-            return  # A replay need not repeat such a call exactly.
+            return  # A replay need not repeat a nested or threaded call exactly.
         if row.arguments != self._arguments_column:
             self._state.raise_or_warn_divergence(
                 f"step {row.step!r} has committed with other arguments"
@@ -415,35 +443,37 @@ class Transaction:
     async def _retry_or_fail_attempt(self, access_row: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the result of a read or write of the step's row, with a few tries.
 
-        If all fail, it is unknown whether the step has committed, so the whole attempt fails.
+        If all tries fail, it is unknown whether the step has committed, so the attempt fails.
         """
         tries = 0
         while True:
             try:
                 return await access_row()
             except (InvalidStep, CodecError) as error:  # Another try would not help.
-                self._raise_attempt_failure(error)
+                self._fail_attempt_and_raise(error)
             except Exception as error:
                 tries += 1
                 if tries == _ROW_TRIES_MAX:
-                    in_doubt = self._in_doubt_error(f"{type(error).__qualname__}: {error}")
-                    in_doubt.__cause__ = error
-                    self._raise_attempt_failure(in_doubt)
-            await self._pause(tries)
+                    unknown_outcome = self._unknown_outcome_error(
+                        f"{type(error).__qualname__}: {error}"
+                    )
+                    unknown_outcome.__cause__ = error
+                    self._fail_attempt_and_raise(unknown_outcome)
+            await self._sleep_before_next_try(tries)
 
-    async def _pause(self, tries: int) -> None:
+    async def _sleep_before_next_try(self, tries: int) -> None:
         """Sleep before another try, with an exponential backoff and jitter."""
         seconds = min(_PAUSE_SECONDS * 2**tries, _PAUSE_SECONDS_MAX) * _random.uniform(0.5, 1)
         sleep: Call = (time.sleep, (seconds,), {})  # An async driver calls it in a thread.
         await self._driver.call(self._step.name, sleep, timeout_seconds=None)
 
-    def _in_doubt_error(self, reason: str) -> TransactionInDoubt:
+    def _unknown_outcome_error(self, reason: str) -> TransactionInDoubt:
         return TransactionInDoubt(
             f"could not find out whether step {self._step.name!r} has committed, so the next "
             f"attempt checks again: {reason}"
         )
 
-    def _raise_attempt_failure(self, error: Exception) -> NoReturn:
+    def _fail_attempt_and_raise(self, error: Exception) -> NoReturn:
         """Fail the attempt with an error that the task's handlers never receive."""
         self._state.stop_and_raise(
             Stop(f"the attempt fails at step {self._step.name!r}", error=error)
