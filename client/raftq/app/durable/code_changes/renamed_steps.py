@@ -7,44 +7,54 @@ from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.record import StepRecord
 
 
-class RecordedNames(NamedTuple):
-    """The names that a step's record has, or will have."""
+class StepNames(NamedTuple):
+    """How a step, which may have been renamed, is named in the task's records."""
 
-    name: str
+    record_name: str
+    """The name under which the step is recorded, or will be."""
     original_name: str
-    """The name that the step had before `name`, or "" if `name` is its first."""
+    """The name that the step had before `record_name`, or "" if it had no other."""
 
 
 def recorded_names(
-    records: LoadedRecords, cursor: ReplayCursor, name: str, formerly: str
-) -> RecordedNames:
-    """Return the names in a step's existing record, or else those that this code declares.
+    records: LoadedRecords, cursor: ReplayCursor, name: str, former_name: str
+) -> StepNames:
+    """Return the name under which a step is recorded, and its name before any renaming.
 
-    Suppose that "pay" was renamed to "charge", with `formerly="pay"`. A task that has recorded the
-    step as "pay" keeps that name in the new code, and one with "charge" keeps it after a rollback.
+    An existing record keeps its name. Suppose that "pay" was renamed to "charge". A task that has
+    already recorded "pay" continues to use "pay", and a task without a record uses "charge".
 
     Args:
         name: The step's name in this code.
-        formerly: The former name that this code declares for it, or "".
+        former_name: The value of `run.options(formerly=…)`, or "".
     """
-    may_be_renamed = bool(formerly or records.new_name_by_original_name)
-    if may_be_renamed:
-        for candidate in _candidate_names(records, name, formerly):
-            if record := cursor.next_record(candidate) or _unfinished_record(records, candidate):
-                return RecordedNames(candidate, record.note.original_name)
-    return RecordedNames(name, formerly)
+    is_any_renaming_known = bool(former_name or records.new_name_by_original_name)
+    if is_any_renaming_known:
+        for candidate_name in _possible_record_names(records, name, former_name):
+            record = _find_record(records, cursor, candidate_name)
+            if record is not None:
+                return StepNames(candidate_name, original_name=record.note.original_name)
+    return StepNames(name, original_name=former_name)
 
 
-def _candidate_names(records: LoadedRecords, name: str, formerly: str) -> list[str]:
-    """Return the names under which a step may have been recorded, the preferred one first."""
-    candidates = [name, formerly] if formerly else [name]
-    # Other code may have renamed it. After a rollback, "pay" may be recorded as "charge".
-    original_name = formerly or name
-    if name_in_other_code := records.new_name_by_original_name.get(original_name):
-        candidates.append(name_in_other_code)
-    return candidates
+def _possible_record_names(records: LoadedRecords, name: str, former_name: str) -> list[str]:
+    """Return the names under which a step may have been recorded, the preferred one first.
+
+    Args:
+        former_name: The value of `run.options(formerly=…)`, or "".
+    """
+    names = [name, former_name] if former_name else [name]
+    # Another deployment may have renamed the step. For example, it has recorded "pay" as "charge",
+    # and was then rolled back to this code, which only knows "pay".
+    original_name = former_name or name
+    if name_in_other_deployment := records.new_name_by_original_name.get(original_name):
+        names.append(name_in_other_deployment)
+    return names
 
 
-def _unfinished_record(records: LoadedRecords, name: str) -> StepRecord | None:
-    """Return the record that a step has started in an earlier run without an outcome, if any."""
+def _find_record(records: LoadedRecords, cursor: ReplayCursor, name: str) -> StepRecord | None:
+    """Return a step's next record to replay, or else the record that it was started, if any."""
+    record_to_replay = cursor.next_record(name)
+    if record_to_replay is not None:
+        return record_to_replay
     return next((record for record in records.unfinished_steps if record.name == name), None)

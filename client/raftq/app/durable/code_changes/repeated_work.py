@@ -1,7 +1,7 @@
 """Keeps changed code from repeating or replacing work that other code has done or tried.
 
 A replay may skip and reorder the records of older code, which has a lower `version=`, so only these
-checks apply to them. A new operation is *inserted* if older code has already got beyond it.
+checks apply to them. A new operation is *inserted* if older code has already begun later steps.
 """
 
 from typing import Final
@@ -10,7 +10,7 @@ from raftq.app.durable.code_changes.patches import NEXT_TRIAL, Patches
 from raftq.app.durable.records import spawn_digests
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
-from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.notes import FIRST_VERSION, Note
 from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
@@ -42,115 +42,130 @@ class RepeatedWorkGuard:
     def check_and_mark_if_inserted(self, operation: DurableOperation) -> None:
         """Diverge if a new operation may redo what the task did before its code was changed.
 
-        If the operation was inserted before recorded steps, this also sets `Note.is_inserted`.
+        Also mark the operation as inserted if older code has already begun the steps after it.
         """
-        has_records_to_compare = self._records.from_older_code or self._records.unfinished_steps
+        has_records_to_compare = bool(
+            self._records.from_older_code or self._records.unfinished_steps
+        )
         if not has_records_to_compare:
             return  # This is the common case, in which none of the checks can find anything.
         self.check_unfinished_steps(f"reached the new step {operation.name!r}")
-        self._diverge_if_renamed(operation)
-        operation.note.is_inserted = self._did_older_code_get_beyond(operation)
+        self._diverge_if_recorded_under_other_name(operation)
+        operation.note.is_inserted = self._has_older_code_begun_later_steps(operation)
         if operation.note.is_inserted:
-            self._diverge_if_patch_is_undecidable()
+            self._diverge_if_inserted_after_unknown_branch()
             self._cursor.inserted_step_names.append(operation.name)
 
     def check_unfinished_steps(self, event: str) -> None:
-        """Check that the run has not skipped a step that an earlier run began and did not finish.
+        """Stop a run that has skipped a step which an earlier run began and did not finish.
 
-        For example, "charge" failed, but may have charged the card, so nothing may replace it.
+        For example, "charge" failed, but may have charged the card, so no other step may replace
+        it. The skip can come from changed code, or from a wrong answer of `run.patched`.
 
         Args:
             event: What the task has just done, such as "returned".
         """
         self._diverge_if_changed_code_skipped_unfinished_step(event)
-        self._requeue_if_guessed_patch_skipped_unfinished_step()
+        self._requeue_if_patch_answer_skipped_unfinished_step()
 
     def _diverge_if_changed_code_skipped_unfinished_step(self, event: str) -> None:
-        """Diverge if this run has not called a step that other code has left unfinished."""
+        """Diverge if this run has not called a step that another deployment has left unfinished.
+
+        Args:
+            event: What the task has done instead, such as "returned".
+        """
         for record in self._records.unfinished_steps:
             if not record.is_called and self._patches.is_from_other_code(record):
                 self._state.raise_or_warn_divergence(
                     f"the task {event} without calling the failed {record.name!r}"
                 )
 
-    def _requeue_if_guessed_patch_skipped_unfinished_step(self) -> None:
-        """Replay with another answer of `run.patched`, if this one has skipped an unfinished step.
+    def _requeue_if_patch_answer_skipped_unfinished_step(self) -> None:
+        """Stop the run and replay the task, if `run.patched` may have chosen the wrong branch.
 
-        The answer for an undeclared patch can be a guess. The other branch may call that step.
+        If a patch is not declared, raftq may not know which branch an earlier run took. If the
+        chosen branch has skipped an unfinished step, the other branch may be the one that calls it.
         """
         if self._patches.should_try_other_branch:
-            has_chosen_other_answers = self._patches.start_next_trial_if_any()
-            if has_chosen_other_answers:
+            has_untried_answers = self._patches.start_next_trial_if_any()
+            if has_untried_answers:
                 self._state.stop_and_raise(NEXT_TRIAL)
 
-    def _diverge_if_renamed(self, operation: DurableOperation) -> None:
-        """Diverge if a new operation would repeat the work of older code under another name.
+    def _diverge_if_recorded_under_other_name(self, operation: DurableOperation) -> None:
+        """Diverge if a new operation would repeat work that older code recorded by another name.
 
         Version 1 recorded `run.step("pay", charge, 5)`. Version 2 calls that step "charge", which
         has no record, and so would charge again.
         """
-        for record in self._records_under_former_name(operation):
+        for record in self._older_records_repeated_by(operation):
             self._state.raise_or_warn_divergence(
                 f"the new step {operation.name!r} would repeat the recorded {record.name!r}"
             )
 
-    def _records_under_former_name(self, operation: DurableOperation) -> list[StepRecord]:
-        """Return the records of older code that may be a new operation under another name."""
-        same_work = [
+    def _older_records_repeated_by(self, operation: DurableOperation) -> list[StepRecord]:
+        """Return the records of older code whose work a new operation would repeat by mistake."""
+        records_of_same_work = [
             record
             for record in self._records.from_older_code
             if _is_same_work(operation.note, record.note)
         ]
-        # A task that has replayed this work, and now asks for it again, means to do it twice.
-        is_repeated_on_purpose = any(record.is_called for record in same_work)
-        if not is_repeated_on_purpose:
-            return same_work
-        # Older code may have done it twice too. Only a record that lies ahead can be that repeat.
-        ahead = operation.older_code_records_ahead
-        return [record for record in same_work if record in ahead and not record.is_called]
+        has_replayed_same_work = any(record.is_called for record in records_of_same_work)
+        if not has_replayed_same_work:
+            return records_of_same_work
+        # The task has replayed this work and now calls it again, so it means to do the work twice.
+        # That is a mistake only if older code has also done the work a second time, in a record
+        # that this run has not reached yet.
+        return [
+            record
+            for record in records_of_same_work
+            if record in operation.older_code_records_ahead and not record.is_called
+        ]
 
-    def _did_older_code_get_beyond(self, operation: DurableOperation) -> bool:
+    def _has_older_code_begun_later_steps(self, operation: DurableOperation) -> bool:
         """Return whether older code has already begun steps that come after a new operation.
 
         For example, version 1 recorded "a" and "c", and version 2 inserts "b" between them.
         """
-        if any(not record.is_called for record in operation.older_code_records_ahead):
-            return True
-        return self._are_unfinished_steps_of_older_code_ahead()
+        has_later_outcomes = any(
+            not record.is_called for record in operation.older_code_records_ahead
+        )
+        return has_later_outcomes or self._is_before_steps_where_older_code_stopped()
 
-    def _are_unfinished_steps_of_older_code_ahead(self) -> bool:
-        """Return whether this run has yet to reach the steps that older code left unfinished."""
-        unfinished = self._unfinished_steps_of_older_code()
-        has_caught_up = any(record.is_called for record in unfinished)
-        if has_caught_up:
+    def _is_before_steps_where_older_code_stopped(self) -> bool:
+        """Return whether this run has yet to reach the steps that older code left unfinished.
+
+        Those steps show where older code stopped, so calling any one of them reaches that point.
+        """
+        unfinished_steps = self._unfinished_steps_of_older_code()
+        has_reached_that_point = any(record.is_called for record in unfinished_steps)
+        if has_reached_that_point:
             return False
-        return any(record in unfinished for record in self._cursor.unfinished_steps_ahead())
+        # A run that has received a later outcome has passed that point without calling the steps.
+        steps_not_passed = self._cursor.unfinished_steps_ahead()
+        return any(record in unfinished_steps for record in steps_not_passed)
 
     def _unfinished_steps_of_older_code(self) -> set[StepRecord]:
-        """Return the records of the unfinished steps that only older code has started.
-
-        A step can have several such records, but only the first has a version. So steps are
-        excluded by name.
-        """
-        unfinished = self._records.unfinished_steps
-        names_of_current_code = {
-            record.name for record in unfinished if not self._has_lower_version(record)
+        """Return the records of the unfinished steps that only older code has started."""
+        records = self._records.unfinished_steps
+        # If version 2 starts a step three times, only the first record has the version, and the
+        # other two look like version 1. So one record of current code excludes its step's name.
+        names_started_by_current_code = {
+            record.name
+            for record in records
+            if _version_or_first(record) >= self._records.replay_version
         }
-        return {record for record in unfinished if record.name not in names_of_current_code}
+        return {record for record in records if record.name not in names_started_by_current_code}
 
-    def _has_lower_version(self, record: StepRecord) -> bool:
-        """Return whether a record has a lower `version=` than the code that replays it."""
-        recorded_version = max(record.note.version, 1)  # A missing one reads as 0, and may be 1.
-        return recorded_version < self._records.replay_version
+    def _diverge_if_inserted_after_unknown_branch(self) -> None:
+        """Diverge at an inserted step if the branch that older code took at a patch is unknown.
 
-    def _diverge_if_patch_is_undecidable(self) -> None:
-        """Diverge if the run has passed a patch of which older code may have taken either branch.
-
-        A step that is inserted after it could redo the work of the other branch.
+        Older code may have taken the `else` of an `if run.patched(…)`, while this run took the
+        `if`. The inserted step could then redo work that was already done in the `else`.
         """
-        if patch_name := self._patches.undecidable_patch_name:
+        patch_with_unknown_branch = self._patches.undecidable_patch_name
+        if patch_with_unknown_branch != "":
             self._state.raise_or_warn_divergence(
-                f"a lower version may have taken the other branch of {patch_name!r}"
+                f"a lower version may have taken the other branch of {patch_with_unknown_branch!r}"
             )
 
     def warn_if_recorded_step_was_replaced(self, *, has_returned: bool) -> None:
@@ -174,13 +189,21 @@ class RepeatedWorkGuard:
             )
 
 
+def _version_or_first(record: StepRecord) -> int:
+    """Return the `version=` of the code that made a record, or 1 if the record stores none."""
+    return record.note.version or FIRST_VERSION
+
+
 def _is_same_work(new: Note, old: Note) -> bool:
-    """Return whether two spawns share a child, or two steps their function and arguments."""
+    """Return whether the notes of two operations describe the same work.
+
+    Two spawns must have a child in common. Two steps must have the same function and arguments.
+    """
     are_spawns = bool(new.children and old.children)
     if are_spawns:
         shared_children = spawn_digests.of_any_job(new) & spawn_digests.of_any_job(old)
         return bool(shared_children)
     if not new.function_digest:
-        return False  # It is not a step, or its function is unknown.
+        return False  # The new operation is not a step, or its function is unknown.
     is_same_function = new.function_digest == old.function_digest
     return is_same_function and new.arguments_digest == old.arguments_digest

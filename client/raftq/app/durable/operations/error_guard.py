@@ -32,31 +32,35 @@ class OperationErrorGuard:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        """Report an error of raftq's own, such as a limit, before the task can catch it."""
+        """Inspect the exception that an operation raises, before the task can catch it.
+
+        An error of raftq itself, such as a limit, is marked as fatal. If the run is ending, this
+        also keeps track of where its exception was raised. The exception always propagates.
+        """
         if error is None:
             return
         if isinstance(error, RaftqError) and not self._may_task_handle(error):
             self._state.mark_fatal_or_warn(error)
-        if self._state.is_ending:  # The error, usually `Suspended`, is unwinding the task's code.
-            self._prepare_for_unwinding()
+        if not self._state.is_ending:
+            return
 
-    def _prepare_for_unwinding(self) -> None:
-        """Prepare for an exception that ends the run to leave the task's function or a subtask."""
+        # The error, which is usually `Suspended`, now unwinds the task's function or a subtask.
         subtask = self._current_subtask()
         if subtask is None:
-            # The worker warns if the task's function then swallows the exception.
+            # This flag makes the worker warn if the task's function swallows the error.
             self._state.was_suspended_raised_in_function = True
         else:
-            # The subtask may never be awaited now, and asyncio would then log its exception.
+            # The subtask may never be awaited now, and asyncio would then log the error.
             subtask.add_done_callback(_retrieve_exception)
 
     def _current_subtask(self) -> asyncio.Task[Any] | None:
-        """Return the running asyncio task, unless there is none or it is the task's function."""
+        """Return the subtask that is running, or None in the task's function or in a thread."""
         asyncio_task = asyncio.current_task() if running_loop() else None
-        return None if asyncio_task is self._attempt.function_thread_or_task else asyncio_task
+        is_task_function = asyncio_task is self._attempt.function_thread_or_task
+        return None if is_task_function else asyncio_task
 
     def _may_task_handle(self, error: RaftqError) -> bool:
-        """Return whether an `except` block may act on an error, because every replay repeats it."""
+        """Return whether every replay repeats an error, so that an `except` block may act on it."""
         return (
             isinstance(error, WaitTimeout | TaskFailed | InvalidArguments)
             or self._is_from_malformed_signal(error)
@@ -68,11 +72,9 @@ class OperationErrorGuard:
         return error in self._signals.errors_by_wait_name.values()
 
     def _is_step_failure(self, error: RaftqError) -> bool:
-        """Return whether a step or a spawn of this run has failed with this very exception.
-
-        That includes failures that raftq has caused. Those were reported when the step ended, and
-        need no second report.
-        """
+        """Return whether a step or a spawn of this run has failed with this exception object."""
+        # This also matches a step that has failed with an error of raftq itself. `Performer` has
+        # already marked that error as fatal, so it needs no second report.
         return any(failure.error is error for failure in reversed(self._failures.received))
 
 

@@ -41,33 +41,34 @@ class Interruptions:
     def hold_unless_run_ends(
         self, driver: StepDriver, operation: DurableOperation, error: BaseException
     ) -> None:
-        """Keep an interruption as the operation's failure, unless it ends the run.
+        """Prepare for the task to receive an exception that has interrupted an operation.
 
-        For example, `asyncio.timeout` cancels a step, and the task catches that and continues. A
-        replay must then take the same path.
+        Either the run ends, or the task may catch the exception, as with `asyncio.timeout`. In the
+        second case the exception becomes the operation's failure, so that every replay repeats it.
         """
-        self._stop_run_if_task_must_not_continue(operation)
+        self._stop_run_if_unsafe_to_continue(operation)
         self._record_unfinished_step_if_attempt_fails(operation)
-        is_suspension = any(isinstance(leaf, Suspended) for leaf in leaves(error))
-        if self._state.is_ending or is_suspension:
-            return  # The task cannot continue, so it cannot act on the interruption.
-        self._keep_undelivered_outcome(operation)
-        if _is_asyncio_cancellation(operation, error):
-            self._add_cancellation(driver, operation, error)
-        else:  # For example, the task's time limit.
-            self._hold_failure(operation, error, operation.note)
+        if _contains_suspension(error) or self._state.is_ending:
+            return  # The task cannot call another operation, so no replay needs the exception.
 
-    def _stop_run_if_task_must_not_continue(self, operation: DurableOperation) -> None:
-        """Mark the run as stopped if it would be unsafe to catch the interruption and continue."""
+        self._prepare_cursor_for_repeated_call(operation)
+        if _is_asyncio_cancellation(operation, error):
+            self._replay_or_hold_cancellation(driver, operation, error)
+        else:  # For example, the task has reached its time limit.
+            self._hold_new_failure(operation, error, operation.note)
+
+    def _stop_run_if_unsafe_to_continue(self, operation: DurableOperation) -> None:
+        """Mark the run as stopped if the task must not continue after an interrupted operation."""
         if self._attempt.is_lost_or_stopping:
             stop = Stop("the worker has stopped the attempt", is_abandoned=True)
             self._state.stop_unless_stopped(stop)
-        elif _has_taken_signal(operation):  # The next run receives it, so it is not lost.
+        elif _has_taken_signal(operation):
+            # This run would never receive the signal. The next run receives it from the record.
             stop = Stop("a wait was interrupted after it had taken a signal")
             self._state.stop_unless_stopped(stop)
 
     def _record_unfinished_step_if_attempt_fails(self, operation: DurableOperation) -> None:
-        """Record that a step has started, if the attempt of a strict task fails during it.
+        """Record that a step has started, if the attempt of a strict task fails during that step.
 
         An interrupted "charge" may have charged the card. Without a record, a later `run.patched`
         could replace that step, and charge again.
@@ -76,8 +77,8 @@ class Interruptions:
         has_recorded_value = operation.new_record is not None
         is_unfinished = operation.has_started and not has_recorded_value
         if attempt_error and operation.note.is_strict_step and is_unfinished:
-            text = f"interrupted by {type(attempt_error).__qualname__}"
-            self._outbox.add_unfinished(operation, text)
+            description = f"interrupted by {type(attempt_error).__qualname__}"
+            self._outbox.add_unfinished(operation, description)
 
     def _attempt_error(self) -> BaseException | None:
         """Return the error with which the attempt is bound to fail, if there is one."""
@@ -85,33 +86,37 @@ class Interruptions:
         error_of_stop = None if stop is None else stop.error
         return self._state.fatal_error or error_of_stop
 
-    def _keep_undelivered_outcome(self, operation: DurableOperation) -> None:
-        """Keep the outcome that an interrupted call did not return, in case the task calls again.
+    def _prepare_cursor_for_repeated_call(self, operation: DurableOperation) -> None:
+        """Leave the right record in the cursor, in case the task repeats an interrupted call.
 
         For example, a timeout cancels "pay" just after its value was recorded. If the task catches
-        that and calls "pay" again, it gets the value, and does not pay twice.
+        the timeout and calls "pay" again, it gets that value, and does not pay twice.
         """
         record = operation.loaded_record
         was_replaying_outcome = record is not None and not record.is_cancellation
         if was_replaying_outcome:
-            return  # The cursor still has that record, and gives it to the next call.
-        # This call has used up its failed tries, and its recorded cancellation if it has one.
+            return  # The cursor still has that outcome, and gives it to the repeated call.
+        # Any recorded tries or recorded cancellation belong to the interrupted call. The repeated
+        # call must not replay them a second time.
         self._cursor.consume_records(operation.name)
-        if operation.new_record is not None:  # This run has just recorded its value.
+        if operation.new_record is not None:  # The value was recorded, but has not been returned.
             self._cursor.keep_for_next_call(operation.new_record)
 
-    def _add_cancellation(
+    def _replay_or_hold_cancellation(
         self, driver: StepDriver, operation: DurableOperation, error: BaseException
     ) -> None:
-        """Add a cancellation to this run's failures, either as a replayed one or as a new one."""
+        """Add an operation's cancellation to this run's failures, as a replayed or a new one."""
         record = operation.loaded_record
         if record is not None and record.is_cancellation:  # An earlier run has cancelled it too.
             self._failures.add_replayed_failure(operation, record, error)
         else:
-            self._hold_failure(operation, error, self._note_with_cancellation(driver, operation))
+            note = self._note_with_time_of_cancellation(driver, operation)
+            self._hold_new_failure(operation, error, note)
 
-    def _note_with_cancellation(self, driver: StepDriver, operation: DurableOperation) -> Note:
-        """Return a copy of a call's note that shows a replay when to expect its cancellation."""
+    def _note_with_time_of_cancellation(
+        self, driver: StepDriver, operation: DurableOperation
+    ) -> Note:
+        """Return a copy of a call's note that shows a replay when to expect the cancellation."""
         assert driver.turns is not None  # Only async calls are cancelled, and they have turns.
         return structs.replace(
             operation.note,
@@ -119,24 +124,31 @@ class Interruptions:
             cancellation_moment=driver.turns.cancellation_moment,
         )
 
-    def _hold_failure(self, operation: DurableOperation, error: BaseException, note: Note) -> None:
-        """Keep a new failure in memory. It is recorded once the task calls another operation."""
+    def _hold_new_failure(
+        self, operation: DurableOperation, error: BaseException, note: Note
+    ) -> None:
+        """Give a failure the next position, and hold it until the task calls another operation."""
         operation.position = self._outbox.take_position()
         self._failures.hold(operation, error, note)
 
 
-def _has_taken_signal(operation: DurableOperation) -> bool:
-    """Return whether an operation is a wait that has taken a signal in this run.
+def _contains_suspension(error: BaseException) -> bool:
+    """Return whether an exception is `Suspended`, or is a group that contains one."""
+    return any(isinstance(leaf, Suspended) for leaf in leaves(error))
 
-    Only then does a wait have a new record. Any other end is recorded while the task is suspended.
-    """
-    return operation.wait is not None and operation.new_record is not None
+
+def _has_taken_signal(operation: DurableOperation) -> bool:
+    """Return whether an operation is a wait that has taken a signal in this run."""
+    is_wait = operation.wait is not None
+    # A wait gets a record during a run only by taking a signal that has already arrived. Every
+    # other end of a wait is recorded while the task is suspended.
+    return is_wait and operation.new_record is not None
 
 
 def _is_asyncio_cancellation(operation: DurableOperation, error: BaseException) -> bool:
     """Return whether the user's code has cancelled the asyncio task that awaits an operation.
 
-    For example, `asyncio.timeout` does that. The time limit of the raftq task does not count.
+    For example, `asyncio.timeout` cancels it. The time limit of the raftq task does not count.
     """
     if not isinstance(error, asyncio.CancelledError) or isinstance(error, TimeLimitExceeded):
         return False

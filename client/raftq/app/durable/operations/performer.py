@@ -21,7 +21,7 @@ from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.divergence import diverge_if_records_skipped
 from raftq.app.durable.run.operation import DurableOperation, Outcome, Perform
 from raftq.app.durable.run.state import RunState
-from raftq.app.errors import InvalidStep
+from raftq.app.errors import InvalidStep, Suspended
 from raftq.app.errors.groups import leaves
 from raftq.protocol.errors import Conflict
 from raftq.protocol.steps import RecordedStep
@@ -31,8 +31,9 @@ class _Failure(NamedTuple):
     """The exception with which a new operation has ended."""
 
     error: BaseException
-    raftq_error: Exception | None = None
-    """`error` or a member of that group, if raftq itself has raised it. No replay repeats that."""
+    """The exception that the task receives."""
+    fatal_error: Exception | None = None
+    """`error` or a member of that group, if it ends an `@app.durable` even when it is caught."""
 
 
 class Performer:
@@ -63,169 +64,186 @@ class Performer:
         self._repair: Final = repair
 
     async def perform(
-        self, driver: StepDriver, operation: DurableOperation, perform: Perform
+        self, driver: StepDriver, operation: DurableOperation, do_work: Perform
     ) -> Outcome:
-        """Do the work of a new operation if it may begin, and return its step or its exception.
-
-        Concurrent operations return in the order of their positions, which a replay repeats.
+        """Check that a new operation may begin, do its work, and return its record or exception.
 
         Args:
-            perform: Does the operation's own work, such as calling and recording a step.
+            do_work: For example, calls a step's function and records the value.
         """
         await self._recorder.require_step_support(driver)
-        self._raise_if_too_late_to_begin()
-        if self._repair.is_dry_run:
-            self._stop_dry_run(operation)
-        self._check_for_divergence(operation)
-        self._announce_new_operation(operation)
-        if self._may_have_something_to_record(operation):
+        self._raise_unless_operation_may_begin(operation)
+        self._report_new_operation(operation)
+        if self._may_have_failures_or_outbox_to_send(operation):
             await self._record_caught_failures(driver, operation)
 
         self._calls.mark_started(operation)
-        result = await _perform_and_catch(operation, perform)
+        result = await _do_work_and_catch(operation, do_work)
         operation.ended_at = time.monotonic()
         operation.is_running = False
 
         if isinstance(result, _Failure):
-            await self._deliver_failure(driver, operation, result)
+            await self._wait_for_turn_and_hold_failure(driver, operation, result)
             return result.error
         operation.new_record = result
-        await driver.wait_to_return(operation, self._existing_or_next_position(operation))
+        # Concurrent operations return in the order of their positions, as they will in a replay.
+        await driver.wait_to_return(operation, self._take_position_unless_assigned(operation))
         self._advance_cursor(operation)
         return result
 
     # ------------------------------------------------------------ before it begins
 
-    def _raise_if_too_late_to_begin(self) -> None:
-        """Raise `Suspended` if the run has stopped, or if the task's function has raised."""
-        if self._state.has_function_raised:
-            self._state.raise_if_ending()
-        else:  # Even after the function has returned, a step that a subtask had called may begin.
-            self._state.raise_if_stopped()
+    def _raise_unless_operation_may_begin(self, operation: DurableOperation) -> None:
+        """Stop a new operation if the run is ending, is a dry run, or has diverged.
 
-    def _stop_dry_run(self, operation: DurableOperation) -> NoReturn:
-        """Stop a dry run of `raftq task repair`, which must not begin a new operation."""
-        # The first dry run replays the records as they are, and so must repeat every
-        # call. The second hides some failures, precisely to see which calls are then missing.
+        The run diverges if the operation would skip or repeat recorded work. That raises only in an
+        `@app.durable`, and logs a warning in any other task.
+        """
+        self._raise_if_run_stopped_or_failed()
+        if self._repair.is_dry_run:
+            self._raise_end_of_dry_run(operation)
+        if operation.note.is_nested_or_threaded:
+            return  # A nested or threaded call has no fixed order, so it cannot skip a record.
+        self._diverge_if_records_skipped(operation)
+        self._repeated_work.check_and_mark_if_inserted(operation)
+
+    def _raise_if_run_stopped_or_failed(self) -> None:
+        """Raise `Suspended` if the run has stopped, or if the task's function has raised.
+
+        If the function has returned normally, a step that a subtask had called may still begin.
+        """
+        self._state.raise_if_stopped()
+        if self._state.has_function_raised:
+            raise Suspended("the task's function has already ended")
+
+    def _raise_end_of_dry_run(self, operation: DurableOperation) -> NoReturn:
+        """End a dry run of `raftq task repair` at a new operation, which it must not begin."""
+        # The baseline dry run is an ordinary replay, so it must not skip any record. The dry run
+        # without the failures may skip records, such as those of an `except` block.
         if self._repair.is_baseline_dry_run:
             self._diverge_if_records_skipped(operation)
         self._repair.end_dry_run(self._calls.open_operations)
 
-    def _check_for_divergence(self, operation: DurableOperation) -> None:
-        """Report a divergence if a new operation skips recorded work, or would repeat it."""
-        if operation.note.is_nested_or_threaded:
-            return  # Such a call has no fixed place among the records.
-        self._diverge_if_records_skipped(operation)
-        self._repeated_work.check_and_mark_if_inserted(operation)
-
     def _diverge_if_records_skipped(self, operation: DurableOperation) -> None:
-        """Diverge if, for example, the task reaches a new "ship" before the recorded "charge"."""
+        """Diverge if the task has reached a new operation before it has called all required ones.
+
+        For example, the task calls a new "ship" without having called the recorded "charge".
+        """
         if self._cursor.uncalled_required:
             event = f"reached the new step {operation.name!r}"
             diverge_if_records_skipped(self._state, self._cursor, event)
 
-    def _announce_new_operation(self, operation: DurableOperation) -> None:
-        """Notify `raftq replay` and the feed of `emit` that the task has reached new work."""
-        if self._attempt.deployment_observer is not None:
+    def _report_new_operation(self, operation: DurableOperation) -> None:
+        """Report to `raftq replay` and to the feed that the task has reached a new operation."""
+        if self._attempt.deployment_observer is not None:  # Only `raftq replay` sets an observer.
             self._attempt.deployment_observer(operation)
         if self._feed.is_replaying and not operation.is_nested:
-            self._feed.end_replay(
-                self._calls.open_operations
-            )  # Items emitted from now on are not repeats.
+            # The feed has withheld the items of `emit` as repeats. From now on, they are new.
+            self._feed.end_replay(self._calls.open_operations)
 
-    def _may_have_something_to_record(self, operation: DurableOperation) -> bool:
-        """Return whether failures or unsent records precede an operation, which is rare."""
+    def _may_have_failures_or_outbox_to_send(self, operation: DurableOperation) -> bool:
+        """Return whether anything may need recording before an operation begins, which is rare."""
         return operation.failure_count_at_call > 0 or self._recorder.has_unsent_records
 
     async def _record_caught_failures(
         self, driver: StepDriver, operation: DurableOperation
     ) -> None:
-        """Record the failures that the task has caught, and send the outbox along with them.
+        """Before a new operation begins, record the failures that the task has caught.
 
         If the task catches a failed "ship" and calls "refund", every replay must see "ship" fail.
+        The same request sends the outbox.
         """
-        caught = self._failures.held_before(operation)
-        # If a loop only calls the failed step again, its failures are recorded with its value.
-        are_all_of_this_step = all(failure.stored.name == operation.name for failure in caught)
-        to_record = [] if are_all_of_this_step else caught
-        has_sent_request = await self._recorder.flush(driver, to_record)
-        if has_sent_request:  # The run may have stopped meanwhile.
-            self._raise_if_too_late_to_begin()
+        caught_failures = self._failures.held_before(operation)
+        # A loop that only calls a failed step again needs no request for each failure. Those
+        # failures are recorded later, together with the step's value.
+        is_same_step_again = all(
+            failure.stored.name == operation.name for failure in caught_failures
+        )
+        failures_to_record = [] if is_same_step_again else caught_failures
+        has_sent_request = await self._recorder.flush(driver, failures_to_record)
+        if has_sent_request:  # The run may have stopped during the request.
+            self._raise_if_run_stopped_or_failed()
 
     # ------------------------------------------------------------ after it has ended
 
-    async def _deliver_failure(
+    async def _wait_for_turn_and_hold_failure(
         self, driver: StepDriver, operation: DurableOperation, failure: _Failure
     ) -> None:
-        """Wait until the task may receive a failure, and hold it, unless the run stops instead.
+        """Wait for a failed operation's turn to return, and hold its failure in memory.
 
-        A held failure is only in memory. It is recorded once the task calls another operation.
+        If the worker or the nodes have caused the failure, raise `Suspended` instead.
         """
-        self._end_run_if_step_is_not_at_fault(failure)
+        self._raise_if_worker_or_nodes_caused(failure.error)
+        if failure.fatal_error is not None:
+            self._state.mark_fatal_or_warn(failure.fatal_error)
         if not driver.is_blocking:
-            await _resume_without_pending_exception()
-        await driver.wait_to_return(operation, self._existing_or_next_position(operation))
+            await _yield_to_preserve_exception_context()
+        await driver.wait_to_return(operation, self._take_position_unless_assigned(operation))
         self._failures.hold(operation, failure.error, operation.note)
         self._advance_cursor(operation)
 
-    def _end_run_if_step_is_not_at_fault(self, failure: _Failure) -> None:
-        """Keep the task from acting on a failure that the worker, the nodes or raftq have caused.
+    def _raise_if_worker_or_nodes_caused(self, error: BaseException) -> None:
+        """Raise `Suspended` if an operation's error may come from a stopping worker or old nodes.
 
-        The first two raise `Suspended`. An error of raftq's own still reaches the task, but ends
-        it afterwards if it is an `@app.durable`. Any other task only gets a warning.
+        The task must not handle such an error, because the operation may succeed in the next run.
         """
-        self._state.raise_if_stopped()  # The worker may have interrupted the step's function.
-        self._state.requeue_and_raise_if_nodes_too_old(failure.error)
-        if failure.raftq_error is not None:
-            self._state.mark_fatal_or_warn(failure.raftq_error)
+        self._state.raise_if_stopped()  # A stopping worker interrupts the step's function.
+        self._state.requeue_and_raise_if_nodes_too_old(error)
 
-    def _existing_or_next_position(self, operation: DurableOperation) -> int:
-        """Return the position that an outcome got when it was recorded, or else use up the next."""
-        has_position = operation.position != 0  # A failure usually has none yet.
+    def _take_position_unless_assigned(self, operation: DurableOperation) -> int:
+        """Return the position of an operation's outcome, or take the next one if it has none."""
+        has_position = operation.position != 0  # An outcome gets one when it is recorded.
         return operation.position if has_position else self._outbox.take_position()
 
     def _advance_cursor(self, operation: DurableOperation) -> None:
-        """Move the cursor past an outcome that the task receives, and past its failed tries."""
+        """Move the replay's cursor past a new operation whose outcome the task now receives."""
         self._cursor.advance_to_position(operation.position, operation.note)
+        # Earlier runs may have recorded failed tries, which must not count for a later call.
         self._cursor.consume_records(operation.name)
 
 
-async def _perform_and_catch(
-    operation: DurableOperation, perform: Perform
+async def _do_work_and_catch(
+    operation: DurableOperation, do_work: Perform
 ) -> RecordedStep | _Failure:
-    """Do an operation's work, and return its recorded step or its failure.
+    """Do a new operation's work, and return its record or its failure.
 
     Args:
-        perform: It returns the exception of a step's function, and raises raftq's own errors, such
-            as that for a value that is too large to store.
+        do_work: Returns the record, or the exception of a step's function. It raises only the
+            errors of raftq itself, for example if a value is too large to store.
     """
     try:
-        outcome = await perform(operation)
-    except Exception as error:
-        # If a child's unique key is taken, the task may handle that like a step's own failure.
-        is_unique_key_taken = operation.note.is_spawn and isinstance(error, Conflict)
-        return _Failure(error, raftq_error=None if is_unique_key_taken else error)
+        outcome = await do_work(operation)
+    except Exception as raftq_error:
+        return _failure_from_raftq(operation, raftq_error)
     if isinstance(outcome, RecordedStep):
         return outcome
-    return _Failure(outcome, raftq_error=_find_rejected_call(outcome))
+    return _failure_from_step_function(outcome)
 
 
-def _find_rejected_call(step_error: BaseException) -> InvalidStep | None:
-    """Return the error of a call that raftq has rejected inside a step, such as a sleep, if any.
+def _failure_from_raftq(operation: DurableOperation, error: Exception) -> _Failure:
+    """Return the failure for an error that raftq itself has raised, which is usually fatal."""
+    is_unique_key_of_child_taken = operation.note.is_spawn and isinstance(error, Conflict)
+    if is_unique_key_of_child_taken:  # The task may handle this error like a step's own failure.
+        return _Failure(error)
+    return _Failure(error, fatal_error=error)
 
-    Args:
-        step_error: What the step's function has raised, which may be an exception group.
+
+def _failure_from_step_function(error: BaseException) -> _Failure:
+    """Return the failure for an exception, or an exception group, from a step's function.
+
+    The failure is fatal only if raftq has rejected a call inside the step, such as `run.sleep`.
     """
-    for leaf in leaves(step_error):
+    for leaf in leaves(error):
         if isinstance(leaf, InvalidStep):
-            return leaf
-    return None
+            return _Failure(error, fatal_error=leaf)
+    return _Failure(error)
 
 
-async def _resume_without_pending_exception() -> None:
+async def _yield_to_preserve_exception_context() -> None:
     """Yield to the event loop once, so that the next exception gets the right `__context__`.
 
-    If an awaited future has failed, asyncio resumes the coroutine with `throw`. Until it next
-    yields, Python can give a raised exception the wrong context. A sleep resumes it with `send`.
+    If an awaited future has failed, asyncio resumes the coroutine with `throw`. Until the coroutine
+    yields again, Python can give a raised exception the wrong context. After a sleep, asyncio
+    resumes the coroutine with `send`, which does not have this problem.
     """
     await asyncio.sleep(0)

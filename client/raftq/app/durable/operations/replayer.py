@@ -49,94 +49,112 @@ class RecordReplayer:
     ) -> Outcome:
         """Check a call against its record, and return the recorded step or the rebuilt exception.
 
-        Concurrent operations return in the order in which they were recorded.
-
         Args:
-            before_return: Lets a wait check its record, and change the outcome in it in place.
+            before_return: Only for a wait. If the code has changed, it may diverge, or replace the
+                signal in `record` with one that has arrived earlier.
         """
+        # Concurrent operations return in the order in which they were recorded.
         await driver.wait_to_return(operation, record.position)
         self._state.raise_if_stopped()
-        if record.is_cancellation:  # Had this run cancelled it too, the `await` would have raised.
-            self._stop_at_missing_cancellation(record)
+        if record.is_cancellation:
+            # An earlier run has cancelled this call. This run has not, or the `await` above would
+            # have raised `CancelledError`.
+            self._raise_because_not_cancelled_again(record)
         diverge_if_arguments_differ(self._state, operation, record)
-        if self._attempt.deployment_observer is not None:  # This is a check by `raftq replay`.
+        if self._attempt.deployment_observer is not None:  # Only `raftq replay` sets an observer.
             self._attempt.deployment_observer(operation)
         if before_return is not None:
             await before_return(record)
-        self._advance_cursor(record)
+        self._advance_cursor_and_check_order(record)
         return record.step if record.is_completed else self._replay_failure(operation, record)
 
     def _replay_failure(self, operation: DurableOperation, record: StepRecord) -> BaseException:
         """Rebuild a recorded exception, add it to the failures of this run, and return it."""
+        # The callbacks are only called if the exception, or a part of it, cannot be rebuilt.
         error = exception_records.rebuild(
             record.note.exception,
-            on_unstored=partial(self._raise_for_unstored_attribute, record),
-            on_missing_class=self._request_class_if_safe,
+            on_unstored=partial(self._raise_for_missing_attribute_or_class, record),
+            on_missing_class=self._remember_missing_class_if_task_can_wait,
         )
         self._failures.add_replayed_failure(operation, record, error)
         return error
 
-    def _advance_cursor(self, record: StepRecord) -> None:
-        """Move the cursor past a record, and report it if a later record has returned before it."""
-        overtaking_record = self._cursor.advance_and_find_overtaker(record)
-        if overtaking_record is not None:
-            self._report_changed_order(record, overtaking_record)
+    def _advance_cursor_and_check_order(self, record: StepRecord) -> None:
+        """Move the cursor past a record, and report if a later record has already returned."""
+        later_record = self._cursor.advance_and_find_overtaker(record)
+        if later_record is not None:
+            self._report_changed_order(record, later_record)
         self._cursor.consume_records(record.name)
 
-    def _report_changed_order(self, record: StepRecord, overtaking_record: StepRecord) -> None:
-        """Warn that two concurrent operations have returned in the opposite of the recorded order.
+    def _report_changed_order(self, record: StepRecord, later_record: StepRecord) -> None:
+        """Report that `later_record` has returned before `record`, unlike in the recorded run.
 
-        If the code has changed since the record was made, that is also a divergence, which raises
-        in an `@app.durable`.
+        With unchanged code, the order matters only in a race, so this logs a warning. With changed
+        code it is a divergence too: an `@app.durable` raises, and another task logs both warnings.
         """
-        how = f"{overtaking_record.name!r} returned before {record.name!r}"
-        if self._patches.is_from_other_code(record):
-            self._state.raise_or_warn_divergence(how)
-        self._state.warn_of_changed_order(how)
+        description = f"{later_record.name!r} returned before {record.name!r}"
+        has_code_changed = self._patches.is_from_other_code(record)
+        if has_code_changed:
+            self._state.raise_or_warn_divergence(description)
+        self._state.warn_of_changed_order(description)
 
-    def _stop_at_missing_cancellation(self, record: StepRecord) -> NoReturn:
-        """End the run, because it has not cancelled a call that an earlier run has cancelled.
+    def _raise_because_not_cancelled_again(self, record: StepRecord) -> NoReturn:
+        """End the run, because an earlier run has cancelled a call and this run has not.
 
-        For example, `asyncio.timeout` expired only the first time. There is no value to return.
+        For example, `asyncio.timeout` expired only the first time. The call has no value to return.
         """
         self._state.raise_if_ending()  # A run that ends anyway need not repeat the cancellation.
-        why = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
-        self._stop_at_unreplayable_failure(record, why)
+        reason = f"the task cancelled step {record.name!r} in an earlier run, but not this time"
+        self._raise_for_unreplayable_failure(record, reason)
 
-    def _stop_at_unreplayable_failure(self, record: StepRecord, why: str) -> NoReturn:
+    def _raise_for_unreplayable_failure(self, record: StepRecord, reason: str) -> NoReturn:
         """End the run, because a recorded failure cannot be raised as it was the first time.
 
-        A strict task diverges. Any other withdraws the failure, so its next run repeats the step.
+        An `@app.durable` dies. Any other task performs the failed step again in its next run.
         """
         self._state.raise_if_stopped()
         if self._attempt.is_strict:
-            self._state.keep_first_divergence(why)
-            self._state.raise_fatal(InvalidStep(why))
-        advice = f"{why}; the step runs again"
+            self._state.keep_first_divergence(reason)  # Operators see this in the task's details.
+            self._state.raise_fatal(InvalidStep(reason))
+        else:
+            self._withdraw_failure_and_stop_run(record, reason)
+
+    def _withdraw_failure_and_stop_run(self, record: StepRecord, reason: str) -> NoReturn:
+        """Withdraw a recorded failure and stop the run, so that the next run repeats the step."""
+        advice = f"{reason}; the step runs again"
         self._attempt.warn("failure_not_replayed", step=record.name, advice=advice)
+        # The dependents are the records that an `except` block for this failure may have made, such
+        # as a refund. If the step now succeeds, the task may skip those records.
         self._outbox.withdraw(record.failure, has_dependents=True)
-        self._state.stop_and_raise(Stop(why))
+        self._state.stop_and_raise(Stop(reason))
 
-    def _request_class_if_safe(self, class_name: str) -> None:
-        """Store the name of a missing exception class, so that the task waits for code with it.
+    def _remember_missing_class_if_task_can_wait(self, class_name: str) -> None:
+        """Store the name of an exception class that this worker lacks, unless it is too late.
 
-        The task is replayed again and again while it waits. If it has started a step that has no
-        record, each of those replays would repeat the step's effect.
+        When the run ends, the task then waits for a worker whose code has that class.
         """
+        # A waiting task is replayed again and again. If this run has started a step that has no
+        # record yet, each of those replays would repeat the step's effect.
         is_too_late_to_wait = self._state.is_ending or self._outbox.has_unrecorded_steps
         if not is_too_late_to_wait:
             self._state.missing_class_name = class_name
 
-    def _raise_for_unstored_attribute(self, record: StepRecord, attribute: str) -> NoReturn:
-        """End the run, because the task reads an attribute that a replayed exception lacks.
+    def _raise_for_missing_attribute_or_class(
+        self, record: StepRecord, missing_name: str
+    ) -> NoReturn:
+        """End the run, because the task needs a part of a recorded exception that is unavailable.
 
-        For example, a handler reads `error.response`, which could not be stored in the record.
+        Args:
+            missing_name: An attribute that could not be stored, such as "HTTPError.response", or a
+                class that this worker's code does not have.
         """
-        if self._state.has_function_ended:  # There is no run left to stop.
-            raise AttributeError(f"the attribute {attribute!r} was not recorded with the exception")
-        self._stop_at_unreplayable_failure(
+        if self._state.has_function_ended:  # There is no run left to end.
+            raise AttributeError(
+                f"the attribute {missing_name!r} was not recorded with the exception"
+            )
+        self._raise_for_unreplayable_failure(
             record,
-            f"the exception of step {record.name!r} cannot be replayed, because `{attribute}` is "
-            "missing. If that is a class, import it or keep an alias under its old name; otherwise "
-            "catch the exception inside the step and return what the task needs",
+            f"the exception of step {record.name!r} cannot be replayed, because `{missing_name}` "
+            "is missing. If that is a class, import it or keep an alias under its old name; "
+            "otherwise catch the exception inside the step and return what the task needs",
         )

@@ -16,8 +16,10 @@ from raftq.app.durable.operations.interruptions import Interruptions
 from raftq.app.durable.operations.opener import Opener
 from raftq.app.durable.operations.performer import Performer
 from raftq.app.durable.operations.replayer import BeforeReturn, RecordReplayer
+from raftq.app.durable.ordering.tickets import Turn
 from raftq.app.durable.ordering.turns import POLL_SECONDS
 from raftq.app.durable.records.notes import Note
+from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.operation import DurableOperation, Outcome, Perform, SettleTransaction
 from raftq.app.errors.frozen import set_context
@@ -59,30 +61,32 @@ class OperationRunner:
         find_substitute: Callable[[], str | None] | None = None,
         before_return: BeforeReturn | None = None,
     ) -> Outcome:
-        """Replay a call from its record, or else perform it, and return its step or its exception.
+        """Replay a step, a spawn or a wait from its record, or perform it if it has no record.
 
         Args:
             name: The operation's name, already validated.
             kinds: The kinds of record that this call can make, such as SLEEP for a sleep.
             note: What is stored with the outcome for later replays.
-            perform: Does the operation's own work if it is new.
-            resolve_interruption: For a SQL step. After an interruption, it finds out whether the
-                step has committed, and stops the run if so.
-            find_substitute: For a signal wait without a record. It returns the name under which
-                code with other signals has recorded the wait, if any.
-            before_return: For a replayed wait. It checks the record, and may change it in place.
+            perform: Does the work of a new operation, such as calling a step's function.
+            resolve_interruption: Only for a SQL step. Finds out whether the interrupted step has
+                committed, and stops the run if it has.
+            find_substitute: Only for a signal wait. Returns another name under which a previous
+                deployment has recorded the wait, if there is one.
+            before_return: Only for a wait. Adapts its record to changed code, before the replay.
+
+        Returns:
+            The operation's record, or the exception with which the operation has failed. Only an
+            interruption, such as a cancellation or a suspension, is raised.
         """
         operation = self._opener.open(driver, name, kinds, note)
         outcome: Outcome | None = None
         try:
-            record = operation.loaded_record
-            if record is None:
-                if resolve_interruption is not None:
-                    self._watch_transaction(operation, resolve_interruption)
-                await self._wait_for_cancelled_transactions(operation)
-                record = await self._opener.wait_to_begin_or_adopt_record(
-                    driver, operation, find_substitute
-                )
+            if resolve_interruption is not None and operation.is_new:
+                operation.resolve_interruption = resolve_interruption
+                self._calls.watch_sql_step(operation)
+            record = operation.loaded_record or await self._wait_to_begin_or_find_substitute(
+                driver, operation, find_substitute
+            )
             if record is None:
                 outcome = await self._performer.perform(driver, operation, perform)
             else:
@@ -90,55 +94,78 @@ class OperationRunner:
             return outcome
         except GeneratorExit:
             raise  # The coroutine is being closed, so it must not await anything.
-        except BaseException as interruption:  # A step's own failure is returned, not raised.
-            if operation.resolve_interruption is not None:  # It is a new SQL step.
+        except BaseException as interruption:
+            if operation.resolve_interruption is not None:
                 await operation.resolve_interruption(operation)
             self._interruptions.hold_unless_run_ends(driver, operation, interruption)
             raise
         finally:
             self._close(driver, operation, outcome)
 
-    def _watch_transaction(self, step: DurableOperation, settle: SettleTransaction) -> None:
-        """Register a new SQL step, so that an interruption first finds out if it has committed."""
-        step.resolve_interruption = settle
-        self._calls.watch_sql_step(step)
+    async def _wait_to_begin_or_find_substitute(
+        self,
+        driver: StepDriver,
+        operation: DurableOperation,
+        find_substitute: Callable[[], str | None] | None,
+    ) -> StepRecord | None:
+        """Wait until a call without a record may begin, and return its substitute record, if any.
 
-    async def _wait_for_cancelled_transactions(self, operation: DurableOperation) -> None:
+        Only a signal wait can have a substitute, which is a record with another name. For example,
+        a wait for "a" replays the record "signal:a|b" of a deployment that also waited for "b".
+
+        Args:
+            find_substitute: Returns the name of the substitute, if there is one.
+        """
+        await self._wait_for_cancelled_sql_steps(operation)
+        await driver.wait_to_begin(operation)  # Concurrent calls with records return first.
+
+        substitute_name = None if find_substitute is None else find_substitute()
+        if substitute_name is not None:
+            return self._opener.assign_substitute_record(operation, substitute_name)
+
+        if driver.turns is not None and self._opener.may_subtask_resume_replay():
+            # Let that subtask go first. Otherwise this call would seem to skip its records.
+            await driver.turns.wait(operation, Turn.BEGIN)
+        return None
+
+    async def _wait_for_cancelled_sql_steps(self, operation: DurableOperation) -> None:
         """Delay a new operation until it is known whether cancelled SQL steps have committed.
 
         For example, a timeout cancels the SQL step "debit", and the handler calls "refund". If
-        "debit" has not committed, it ends with a failure while "refund" waits here.
+        "debit" has not committed, it fails while "refund" waits here. That failure must be recorded
+        before "refund" begins.
         """
         while self._calls.must_wait_for_cancelled_transaction(operation):
             await asyncio.sleep(POLL_SECONDS)
-            # Only the failures that precede a call are recorded before it begins. Treat the call as
-            # made just now, so that they include the failure of "debit".
+            # An operation first records the failures that precede its call. Treat this call as made
+            # just now, so that it also records any failure that has occurred during the sleep.
             operation.failure_count_at_call = self._failures.next_failure_number
 
     def _close(
         self, driver: StepDriver, operation: DurableOperation, outcome: Outcome | None
     ) -> None:
-        """Report the end of a call to the parts that track calls, and break its reference cycles.
+        """Report that a call has ended, and break the reference cycles of its operation.
 
         Args:
             outcome: None if the call was interrupted.
         """
         self._calls.close(operation, outcome)
         self._sleep_races.on_outcome(operation, outcome)
-        # The cycle is: operation -> this bound method -> SQL transaction -> operation.
+        # A SQL step has the cycle operation -> `resolve_interruption` -> transaction -> operation.
         operation.resolve_interruption = None
         if driver.turns is not None:  # Only an async call has a turn and an asyncio task.
             driver.turns.on_ended(operation)
-            # The cycle is: operation -> asyncio task -> its exception or context -> operation.
+            # An async call has the cycle operation -> asyncio task -> its exception or its
+            # context -> operation.
             operation.asyncio_task = None
 
 
 def value_or_raise(outcome: T | BaseException) -> T:
-    """Return a value, or raise an exception with the context in which it was first raised."""
+    """Return an outcome that is a value. Raise an exception, and keep its `__context__`."""
     if not isinstance(outcome, BaseException):
         return outcome
     original_context = outcome.__context__
     try:
         raise outcome
-    finally:  # Inside an `except` block, `raise` has overwritten the context.
+    finally:  # If the task is in an `except` block, `raise` has just overwritten the context.
         set_context(outcome, original_context or outcome.__context__)

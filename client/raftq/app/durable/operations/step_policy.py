@@ -29,7 +29,7 @@ class StepPolicy:
 
         Args:
             retry_for: The exceptions after which the step is tried again.
-            fail_on: The exceptions after which it is not.
+            fail_on: The exceptions after which the step is not tried again.
             default_backoff: Applies if `backoff` is None.
             formerly: The step's name before it was renamed, or "".
         """
@@ -37,7 +37,7 @@ class StepPolicy:
         if max_attempts is None and has_retry_options:
             raise InvalidStep("the retries of a step need max_attempts, such as max_attempts=5")
         if max_attempts is not None:
-            _check_max_attempts(max_attempts)
+            _raise_if_max_attempts_is_invalid(max_attempts)
         self.attempts_max: Final = max_attempts
         """None lets the first exception reach the task, which may then be retried as a whole."""
         self.formerly: Final = formerly
@@ -61,17 +61,19 @@ class StepPolicy:
         Args:
             failed_try_count: How many tries have failed, including the one that raised `error`.
         """
-        # `RetryLater` may request a delay. `fail_on` and `retry_for` may make the error final.
-        requested_ms, is_final = terms(error, self._retry_rules)
+        # A `RetryLater` error may request its own delay. An error is final if it is listed in
+        # `fail_on`, or is missing from `retry_for`.
+        requested_delay_ms, is_error_final = terms(error, self._retry_rules)
         has_tries_left = self.attempts_max is not None and failed_try_count < self.attempts_max
-        if is_final or isinstance(error, TimeLimitExceeded) or not has_tries_left:
+        is_time_limit_of_task = isinstance(error, TimeLimitExceeded)
+        if is_error_final or is_time_limit_of_task or not has_tries_left:
             return None
-        if requested_ms is None:
-            return pause_ms(self.backoff or Backoff(), failed_try_count)
-        return min(requested_ms, limits.DELAY_MS_MAX)
+        if requested_delay_ms is not None:
+            return min(requested_delay_ms, limits.DELAY_MS_MAX)
+        return pause_ms(self.backoff or Backoff(), failed_try_count)
 
 
-def _check_max_attempts(max_attempts: object) -> None:
+def _raise_if_max_attempts_is_invalid(max_attempts: object) -> None:
     limit = limits.STEP_FAILURES_MAX
     if type(max_attempts) is not int or not 1 <= max_attempts <= limit:
         raise InvalidStep(
@@ -80,6 +82,7 @@ def _check_max_attempts(max_attempts: object) -> None:
 
 
 def _positive_seconds(timeout: Duration) -> float:
+    """Convert a duration such as "30s" to seconds, or raise if it is not above zero."""
     return above_zero(milliseconds(timeout)) / 1_000
 
 

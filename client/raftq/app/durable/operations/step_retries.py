@@ -50,45 +50,49 @@ class StepRetries:
     async def suspend_if_retried(
         self, driver: StepDriver, step: DurableOperation, policy: StepPolicy, error: Exception
     ) -> None:
-        """If a failed step gets another try, record this one and suspend the task for the backoff.
+        """If a failed step gets another try, record the failed try and suspend for the backoff.
 
-        Otherwise return, and the task then receives `error`.
+        Otherwise return normally, so that the task receives `error`.
         """
         if policy.attempts_max is None:
             return
-        # If the function has only failed because the nodes lack a feature, that is not a try.
+        # An error that only means that the nodes need an upgrade must not use up a try.
         self._state.requeue_and_raise_if_nodes_too_old(error)
         try_number = len(step.failed_tries) + 1
         delay_ms = policy.retry_delay_ms(error, try_number)
-        if delay_ms is None:
-            step.note.is_last_try = True  # A retry of the whole task must not give it more tries.
+        if delay_ms is None:  # The step gets no further try.
+            step.note.is_last_try = True  # This keeps a retry of the task from calling it again.
             return
+
         self._state.raise_if_stopped()
-        text_prefix = f"try {try_number} of {policy.attempts_max}: "
-        await self._record_failed_try(driver, step, error, text_prefix)
-        self._warn_if_cancellation_is_pending(step)
+        error_prefix = f"try {try_number} of {policy.attempts_max}: "
+        await self._record_failed_try(driver, step, error, error_prefix)
+        self._warn_if_backoff_delays_cancellation(step)
         backoff = WaitItem(self._attempt.token, step.name, delay_ms, is_backoff=True)
+        # A backoff waits for no signal, so this call always suspends the task.
         await self._suspender.suspend_or_receive_signal(driver, step, backoff)
 
-    def _warn_if_cancellation_is_pending(self, step: DurableOperation) -> None:
-        """Warn that a step's retries keep a graceful cancellation from reaching the task.
+    def _warn_if_backoff_delays_cancellation(self, step: DurableOperation) -> None:
+        """Warn if someone has cancelled the task gracefully while one of its steps is retrying.
 
-        Only a wait that the task calls, such as `run.sleep`, raises it. A backoff does not.
+        Only a wait that the task calls, such as `run.sleep`, raises `CancelRequested`. A backoff
+        does not raise it, so the task's clean-up cannot run until the retries have ended.
         """
         if self._records.has_pending_cancel_request:
             self._attempt.warn("cancel_not_delivered", step=step.name, advice=_CANCEL_ADVICE)
 
     async def _record_failed_try(
-        self, driver: StepDriver, step: DurableOperation, error: Exception, text_prefix: str
+        self, driver: StepDriver, step: DurableOperation, error: Exception, error_prefix: str
     ) -> None:
-        """Record a failed try, with the held failures that a replay needs to reach the step.
+        """Record a failed try of a step, and the failures that the task caught before the step.
 
         Args:
-            text_prefix: Precedes the error's text, as in "try 2 of 5: ".
+            error_prefix: Precedes the error's text, as in "try 2 of 5: ".
         """
         self._failures.drop_nested(step)  # This failure replaces those of the steps nested in it.
         note = structs.replace(step.note, is_followed_by_retry=True)
         position = self._outbox.take_position()
-        failed_try = self._failures.register_failure(step, position, error, note, text_prefix)
+        failed_try = self._failures.register_failure(step, position, error, note, error_prefix)
         self._outbox.add_record(failed_try)
+        # The next run must see the caught failures again, or it might not reach this step.
         await self._recorder.flush(driver, self._failures.held_before(step))

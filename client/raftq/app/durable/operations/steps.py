@@ -30,8 +30,9 @@ from raftq.app.serialization.value_types import ValueType, step_type
 from raftq.protocol.steps import StepKind
 from raftq.protocol.versions import Since
 
-_DEBUGGED_SECONDS: Final = 86_400.0
-"""The timeout of a step that a debugger may pause. Without one, it would change its thread."""
+_DEBUGGER_TIMEOUT_SECONDS: Final = 86_400.0
+"""The timeout of a step that a debugger may pause. Removing the timeout instead would move the
+step's function to another thread."""
 _KINDS: Final = (StepKind.VALUE,)
 
 
@@ -53,7 +54,7 @@ class StepCall(NamedTuple):
 
 
 class Steps:
-    """Implements `run.step` and `run.astep`: `prepare` validates a call, and `run` executes it."""
+    """Implements `run.step` and `run.astep`, which call `prepare` and then `replay_or_perform`."""
 
     def __init__(
         self,
@@ -80,51 +81,61 @@ class Steps:
         self._runner: Final = runner
 
     def prepare(self, driver: StepDriver, name: str, work: Call, policy: StepPolicy) -> StepCall:
-        """Validate a call of `step` or `astep`, and return what `run` needs to execute it."""
+        """Validate a call of `step` or `astep`, and determine the name and the note of its record.
+
+        Args:
+            work: The step's function with its arguments.
+            policy: The options from `run.options(…)`.
+        """
         name = self._attempt.checked_name(name)
         function, args, kwargs = work
-        _check_is_function(name, function)
+        _reject_if_not_callable(name, function)
         value_type = step_type(self._attempt.app.serializer, name, function)
         if policy.attempts_max is not None:
             self._state.require_nodes_since(Since.STEP_FAILURES, "a step with max_attempts")
+        arguments_digest = step_digests.of_arguments(args, kwargs)
 
-        note = Note(arguments_digest=step_digests.of_arguments(args, kwargs))
-        record_name = self._resolve_renaming(name, policy, note)
-        if self._attempt.is_strict and not self._cursor.has_result_to_replay(record_name):
-            # The function may be called now. Its digest reveals if the step repeats work that
-            # other code has recorded under another name.
+        # Unless the step has been renamed, `record_name` is `name`, and `original_name` is "".
+        record_name, original_name = renamed_steps.recorded_names(
+            self._records, self._cursor, name, policy.formerly
+        )
+        # A renamed step keeps the idempotency key of its original name.
+        self._calls.reserve_idempotency_key(name, original_name or record_name)
+
+        note = Note(arguments_digest=arguments_digest, original_name=original_name)
+        if self._needs_function_digest(record_name):
             note.function_digest = step_digests.of_function(function, args, kwargs)
-        if policy.formerly:  # The step was renamed, and its former name must not look skipped.
+        if policy.formerly:  # Records with the step's former name must not count as skipped.
             self._cursor.mark_name_reached(policy.formerly)
         return StepCall(driver, record_name, note, work, policy, value_type)
 
-    def _resolve_renaming(self, name: str, policy: StepPolicy, note: Note) -> str:
-        """Return the name of a step's record, put its original name in `note`, and reserve its key.
+    def _needs_function_digest(self, record_name: str) -> bool:
+        """Return whether a step of an `@app.durable` may now call its function.
 
-        After `run.options(formerly="pay").step("charge", …)`, the record is named "charge", unless
-        the task already has one named "pay". Either way, "pay" determines the idempotency key.
+        The digest of that function reveals if the step would repeat work that other code has
+        recorded under another name. A step that replays its result repeats nothing.
         """
-        record_name, note.original_name = renamed_steps.recorded_names(
-            self._records, self._cursor, name, policy.formerly
-        )
-        key_name = note.original_name or record_name
-        self._calls.reserve_idempotency_key(name, key_name)
-        return record_name
+        return self._attempt.is_strict and not self._cursor.has_result_to_replay(record_name)
 
     def replay_or_perform(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
         """Return the coroutine that replays or performs a step.
 
-        It returns an exception instead of raising it, as a coroutine cannot raise StopIteration.
+        If the step fails, the coroutine returns the exception instead of raising it. The exception
+        may be StopIteration, which a coroutine cannot raise.
         """
         function, _args, _kwargs = cast("tuple[Any, object, object]", call.work)
-        if type(function) is not SqlStep:
-            perform = partial(self._perform_ordinary, call)
-            return self._runner.replay_or_perform(
-                call.driver, call.name, _KINDS, call.note, perform=perform
-            )
+        if type(function) is SqlStep:  # The user has wrapped the function in `transactional(…)`.
+            return self._replay_or_perform_sql_step(call, function)
+        perform = partial(self._perform_ordinary, call)
+        return self._runner.replay_or_perform(
+            call.driver, call.name, _KINDS, call.note, perform=perform
+        )
 
-        # The user has wrapped the function in `transactional(…)`. If such a step is interrupted,
-        # raftq must find out whether it has committed before the task sees the interruption.
+    def _replay_or_perform_sql_step(
+        self, call: StepCall, function: SqlStep
+    ) -> Coroutine[Any, Any, Outcome]:
+        """Return the coroutine that replays a SQL step, or performs it in a transaction."""
+        function.check_driver(call.name, call.driver)
         transaction = self._create_transaction(call, function)
         return self._runner.replay_or_perform(
             call.driver,
@@ -132,12 +143,12 @@ class Steps:
             _KINDS,
             call.note,
             perform=transaction.perform,
+            # Before the task sees an interruption, raftq must know whether the step has committed.
             resolve_interruption=transaction.resolve_interruption,
         )
 
     def _create_transaction(self, call: StepCall, function: SqlStep) -> Transaction:
         """Return the transaction in which a SQL step calls its function."""
-        function.check_driver(call.name, call.driver)
         return Transaction(
             function.database,
             call.driver,
@@ -151,7 +162,8 @@ class Steps:
         )
 
     def idempotency_key(self, step: DurableOperation) -> str:
-        """Return a UUID that is the same whenever a step runs, until the task is restarted."""
+        """Return a step's UUID, which is the same in every try and changes only with a restart."""
+        # Only a renamed step has an `original_name`, and the renaming must not change its key.
         original_name = step.note.original_name or step.name
         return str(uuid5(self._attempt.task_id, f"{self._records.restart_count}:{original_name}"))
 
@@ -181,20 +193,23 @@ class Steps:
     ) -> Outcome:
         """Call the function of a new step, and record its value or return its exception.
 
+        If the step fails and has tries left, suspend the task until the next try instead.
+
         Args:
             invoke: Calls the function, directly or inside a SQL transaction.
             encode: Turns the value that `invoke` returns into the bytes to record.
         """
-        # A task may catch its time limit and then begin a step, for example a refund.
         began_after_time_limit = self._attempt.is_past_time_limit
         _reject_retries_if_nested_or_threaded(step, call.policy)
         value, error = await self._call_function(call, invoke, step)
         if error is not None:
             await self._retries.suspend_if_retried(call.driver, step, call.policy, error)
             return error
-        _reject_coroutine(call.name, value)
+        _reject_if_coroutine(call.name, value)
         recorded_step = await self._recorder.record_value(call.driver, step, encode(call, value))
-        if began_after_time_limit:  # A strict task that fails after such a step is not retried.
+        if began_after_time_limit:
+            # The task has caught its time limit, and this step may be a refund. If an
+            # `@app.durable` now fails, it must not be retried, or it would resume the undone work.
             self._state.has_stepped_after_limit = True
         return recorded_step
 
@@ -207,12 +222,10 @@ class Steps:
             invoke: Makes the call, directly or inside a SQL transaction.
         """
         self._feed.discard_step(call.name)  # Drop the items that an earlier try has emitted.
-        warn_if_arguments_changed = None
-        if not self._attempt.is_on_real_cluster:  # Only testing mode has this check.
-            warn_if_arguments_changed = mutated_arguments.watch(self._attempt, call.name, call.work)
+        warn_if_arguments_changed = self._watch_arguments_in_testing_mode(call)
         self._mark_started(step, call.policy)
         timeout_seconds = self._timeout_seconds(call.policy)
-        context_token = running_step.set(step)
+        context_token = running_step.set(step)  # Calls inside the function are nested in `step`.
         try:
             value_and_error = await invoke(call.name, call.work, timeout_seconds)
         finally:
@@ -221,6 +234,12 @@ class Steps:
             warn_if_arguments_changed()
         return value_and_error
 
+    def _watch_arguments_in_testing_mode(self, call: StepCall) -> Callable[[], None] | None:
+        """In testing mode, return a function that warns if the step has mutated its arguments."""
+        if self._attempt.is_on_real_cluster:
+            return None
+        return mutated_arguments.watch(self._attempt, call.name, call.work)
+
     def _mark_started(self, step: DurableOperation, policy: StepPolicy) -> None:
         """Mark a step as running, so that it counts as unfinished if the run ends during it."""
         step.is_running = True
@@ -228,9 +247,9 @@ class Steps:
         self._outbox.on_step_started(step)
 
     def _timeout_seconds(self, policy: StepPolicy) -> float | None:
-        """Return a step's timeout, if it has one. Under a debugger it outlasts any breakpoint."""
+        """Return a step's timeout, if any. Under a debugger, extend it to allow for breakpoints."""
         if policy.timeout_seconds is not None and self._attempt.is_debugged:
-            return max(policy.timeout_seconds, _DEBUGGED_SECONDS)
+            return max(policy.timeout_seconds, _DEBUGGER_TIMEOUT_SECONDS)
         return policy.timeout_seconds
 
     def _encode(self, call: StepCall, value: object) -> bytes:
@@ -242,11 +261,11 @@ class Steps:
 
 
 def _already_encoded(_call: StepCall, value: object) -> bytes:
-    """Return the value of a SQL step, which its transaction has encoded in order to commit it."""
+    """Return a SQL step's value unchanged, because its transaction has already encoded it."""
     return cast(bytes, value)
 
 
-def _check_is_function(name: str, function: object) -> None:
+def _reject_if_not_callable(name: str, function: object) -> None:
     """Raise InvalidStep if a step was given the result of a call instead of a function."""
     if callable(function):
         return
@@ -267,10 +286,10 @@ def _reject_retries_if_nested_or_threaded(step: DurableOperation, policy: StepPo
         )
 
 
-def _reject_coroutine(name: str, value: object) -> None:
-    """Raise InvalidStep if a blocking step has called an async function."""
+def _reject_if_coroutine(name: str, value: object) -> None:
+    """Raise InvalidStep if a step's value is a coroutine, as after `run.step` of an `async def`."""
     if inspect.iscoroutine(value):
-        value.close()
+        value.close()  # Otherwise Python warns that it was never awaited.
         raise InvalidStep(
             f"the function of step {name!r} is async: write `await run.astep(…)` in an "
             "`async def` task"
