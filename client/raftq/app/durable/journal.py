@@ -50,13 +50,13 @@ from raftq.app.durable.recording.reader import StepReader
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
-from raftq.app.durable.repair.dry_run import Repair
+from raftq.app.durable.repair.dry_run import END_OF_DRY_RUN, Repair
 from raftq.app.durable.repair.request import RepairRequest, pending_repair
 from raftq.app.durable.run.attempt import DurableAttempt, LeasedRun
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.restart_advice import RestartAdvice
 from raftq.app.durable.run.state import RunState
-from raftq.app.errors import InvalidStep
+from raftq.app.errors import InvalidStep, Suspended
 from raftq.app.errors.groups import drop_tracebacks
 from raftq.app.tasks.patch_stages import PatchStages
 from raftq.protocol.steps import StepList
@@ -191,7 +191,9 @@ class StepJournal:
             version: The `version=` of an `@app.durable`, or 0 for an `@app.task`.
             stages: The patches that the task's code declares.
         """
-        self.attempt.start_clock(version, run._caller)
+        self.attempt.version = version
+        self.attempt.function_thread_or_task = run._caller
+        self.attempt.restart_clock()
         if self.attempt.is_strict:
             self._prepare_strict_task()
         if run.has_steps or run._feed_position:
@@ -208,16 +210,24 @@ class StepJournal:
             asyncio_order.install()
 
     async def _load_earlier_runs(self, run: LeasedRun, declared_version: int) -> None:
-        """Read the task's records and its feed, and then restart the clock of this run."""
-        version = declared_version
+        """Read the records and the feed of the task's earlier runs, and prepare their replay."""
         if run.has_steps:
             await self._load_records(declared_version)
-            # After a rollback to an `@app.task`, the records of `@app.durable` keep it strict.
-            version = self.records.replay_version
         await self.feed.load(self._function_driver(), self.records, run._feed_position)
-        # An async driver plans the replay when it is created, which was before the records existed.
+        self._discard_drivers_used_for_loading()
+        if run.has_steps:
+            # This differs from the declared version if `@app.durable` was rolled back to
+            # `@app.task`: the task then keeps replaying as an `@app.durable`.
+            self.attempt.version = self.records.replay_version
+        self.attempt.restart_clock()  # The time for loading is not part of the function's run.
+
+    def _discard_drivers_used_for_loading(self) -> None:
+        """Make the task's first async operation create a new driver, which knows the records.
+
+        An async driver plans the order of the replay when it is created. The driver that has read
+        the records was created before them, so its plan is empty.
+        """
         self._async_drivers.clear()
-        self.attempt.start_clock(version, run._caller)
 
     async def _load_records(self, version: int) -> None:
         """Read the task's records, and pass to each part what it needs of them."""
@@ -248,14 +258,14 @@ class StepJournal:
         return request.records_with_failures_hidden()
 
     def _raise_if_code_lacks_needed_patch(self, stages: PatchStages) -> None:
-        """Keep the task's function from being called if it lacks a branch that the task has taken.
+        """Raise InvalidStep if this code lacks a branch of `run.patched` that the task has taken.
 
-        The task does not die: because the needed code is named here, `end` replaces the error with
-        a suspension, until a worker with that code runs the task.
+        The error keeps the task's function from being called, but the task does not die. `end`
+        finds `needed_code_description`, and suspends the task until a worker has that code.
         """
         if missing := missing_code(self.records, stages):
             self.state.needed_code_description = missing.needed_code_description
-            self._repair.postpone_if_pending()  # This code could not check a repair either.
+            self._repair.postpone_if_pending()  # A repair's dry runs need the missing branch too.
             self.state.keep_first_divergence(missing.reason)
             self.state.raise_fatal(InvalidStep(missing.reason))
 
@@ -297,7 +307,9 @@ class StepJournal:
                 of raftq's own that a strict task has received, even if it has caught it.
         """
         if self._repair.is_dry_run:
-            error = self._repair.without_own_cancellation(error)
+            was_cancelled_only_by_dry_run = self._repair.uncancel_function()
+            if was_cancelled_only_by_dry_run:  # That is how a dry run ends, and not a failure.
+                error = Suspended(END_OF_DRY_RUN.reason)
         return await self._new_run_end(run).end(error)
 
     def _new_run_end(self, run: LeasedRun) -> RunEnd:

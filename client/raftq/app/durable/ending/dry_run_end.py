@@ -44,7 +44,7 @@ class DryRunEnd:
         self._final_stops: Final = final_stops
 
     async def finish(self, driver: StepDriver, error: BaseException | None) -> None:
-        """Evaluate the dry run and store its result, unless something has cut it short.
+        """End a dry run of `raftq task repair`, and store its result if it has one.
 
         Args:
             error: What the task's function has raised, if anything.
@@ -52,97 +52,120 @@ class DryRunEnd:
         if self._attempt.is_lost_or_stopping:
             self._state.abandon_and_raise("the worker has stopped the attempt")
         if self._attempt.is_past_time_limit and self._state.stop is None:
-            self._reject_repair("its replay has reached the task's timeout", can_continue=False)
-        elif self._was_cut_short(error):
-            self._repeat_later_or_drop_repair(error)
+            reason = "its replay has reached the task's timeout"
+            self._reject_repair(reason, should_advise_retry=False)
+        elif self._is_inconclusive(error):
+            self._postpone_or_drop_repair(error)
         else:
-            self._evaluate(error)
-            # Send the result here, where a rejected request fails the attempt. `RunEnd` would only
-            # warn, and the same dry run would then repeat forever.
-            await self._recorder.flush(driver, [])
+            self._advance_repair(error)
+            await self._send_result(driver)
 
-    def _was_cut_short(self, error: BaseException | None) -> bool:
-        """Return whether the dry run has ended for another reason than reaching its own end."""
-        if is_interrupt(error) or self._state.stop not in (None, END_OF_DRY_RUN):
-            return True
-        # The first dry run replays the real records, so a fatal error is the task's own. In the
-        # second one it is a result: the task diverges without the hidden failures.
-        return self._repair.is_baseline_dry_run and self._state.fatal_error is not None
+    async def _send_result(self, driver: StepDriver) -> None:
+        """Send the records that hold a dry run's result, and raise if the cluster rejects them.
 
-    def _repeat_later_or_drop_repair(self, error: BaseException | None) -> None:
-        """End an incomplete dry run like any other run, and drop the repair if the attempt fails.
-
-        If the run is only stopped, for example to wait for newer code, the next one repeats it.
+        `RunEnd` would send them too, but only warns of a rejection. The same dry run would then
+        repeat forever.
         """
-        self._final_stops.stop_unless_task_is_at_fault(error)
-        is_attempt_failing = self._state.stop is None
-        if is_attempt_failing:
-            self._request.close()
+        caught_failures: list[StepFailure] = []  # A dry run calls no step, so it has no new ones.
+        await self._recorder.flush(driver, caught_failures)
 
-    def _evaluate(self, error: BaseException | None) -> None:
-        """Act on the result of a dry run that has reached its end."""
-        self._state.changed_order_message = (
-            None  # A changed order is harmless, because no step has run.
-        )
+    def _is_inconclusive(self, error: BaseException | None) -> bool:
+        """Return whether something unrelated to the repair has ended its dry run early."""
+        if is_interrupt(error):
+            return True
+        has_unrelated_stop = self._state.stop not in (None, END_OF_DRY_RUN)
+        if has_unrelated_stop:
+            return True
         if self._repair.is_baseline_dry_run:
-            self._finish_first_dry_run(error)
-        else:
-            self._finish_second_dry_run()
+            # The baseline replays the unaltered records, so any run would have this fatal error.
+            return self._state.fatal_error is not None
+        # The other dry run hides the failures from the task. A fatal error, such as a divergence,
+        # then shows that the task depends on them.
+        return False
 
-    def _finish_first_dry_run(self, error: BaseException | None) -> None:
-        """Store which steps should run again, and requeue the task for the second dry run."""
+    def _postpone_or_drop_repair(self, error: BaseException | None) -> None:
+        """After an inconclusive dry run, keep the repair pending unless the attempt fails."""
+        # As in any run, this may store a stop, for example to wait for a worker with newer code.
+        self._final_stops.stop_unless_task_is_at_fault(error)
+        if self._state.stop is not None:
+            return  # A stopped run does not fail the attempt, and the next run repeats the dry run.
+        self._request.drop()
+
+    def _advance_repair(self, error: BaseException | None) -> None:
+        """Continue or reject the repair, after one of its two dry runs has reached its end."""
+        # Do not show operators that operations have changed their order: a dry run has no effects.
+        self._state.changed_order_message = None
+        if self._repair.is_baseline_dry_run:
+            self._finish_baseline_dry_run(error)
+        else:
+            self._finish_dry_run_without_failures()
+
+    def _finish_baseline_dry_run(self, error: BaseException | None) -> None:
+        """Choose the failures to repair, save them, and requeue the task for its second dry run.
+
+        The second dry run *hides* failures, by treating their steps as still running. If no call
+        depends on them, the repair *withdraws* some or all of them, so that their steps run again.
+        """
         calls = self._repair.observed_calls
         choice = choose_failures(
-            ended_task=self._recorded_failures_behind(error),
-            ended_subtasks=self._escapes.recorded_failures_of_subtasks(),
+            task_ending_failures=self._recorded_causes_of(error),
+            subtask_ending_failures=self._escapes.recorded_failures_of_subtasks(),
             calls=calls,
         )
-        can_continue = bool(calls.names_about_to_begin)  # An ordinary retry would begin these.
+        would_retry_begin_step = len(calls.names_about_to_begin) > 0
         if not choice.positions_to_withdraw:
-            self._reject_repair("no recorded failure has ended it", can_continue=can_continue)
+            reason = "no recorded failure has ended it"
+            self._reject_repair(reason, should_advise_retry=would_retry_begin_step)
             return
         progress = RepairProgress(
             self._request.progress.request,
             positions_to_hide=choice.positions_to_hide,
             positions_to_withdraw=choice.positions_to_withdraw,
-            would_retry_begin_step=can_continue,
+            would_retry_begin_step=would_retry_begin_step,
             baseline_name_digests=calls.name_digests(),
         )
         self._request.save_progress(progress)
-        self._state.stop_unless_stopped(END_OF_DRY_RUN)
+        self._state.stop_unless_stopped(END_OF_DRY_RUN)  # This stop requeues the task.
 
-    def _recorded_failures_behind(self, error: BaseException | None) -> list[StepFailure]:
+    def _recorded_causes_of(self, error: BaseException | None) -> list[StepFailure]:
         """Return the step failures that have led to `error`, and that a retry would raise again."""
         return [] if error is None else self._escapes.verdict_of(error).failures_kept_recorded()
 
-    def _finish_second_dry_run(self) -> None:
-        """Let the failed steps run again, unless the task has acted on their failures."""
+    def _finish_dry_run_without_failures(self) -> None:
+        """Let the failed steps run again, or reject the repair if the task has acted on a failure.
+
+        This dry run has replayed the task as if those steps were still running. If the task has
+        left out a call, such as a refund, that call depended on a failure.
+        """
         progress = self._request.progress
-        reason = DependentCalls(
+        dependent_calls = DependentCalls(
             self._state,
             self._records,
             self._cursor,
             hidden_failures=self._request.hidden_failures(),
             calls=self._repair.observed_calls,
-            first_name_digests=progress.baseline_name_digests,
-        ).reason_to_reject_repair()
-        # This run has replayed altered records, so a fatal error or a divergence is no fault of the
-        # task. Neither may be stored, or end the task.
+            baseline_name_digests=progress.baseline_name_digests,
+        )
+        reason_to_reject = dependent_calls.reason_to_reject_repair()
+        # The altered records may have caused a fatal error or a divergence. Neither must be stored
+        # or end the task.
         self._state.fatal_error = None
         self._state.divergence = None
-        if reason is None:
+        if reason_to_reject is None:
             self._request.withdraw_chosen_failures()
         else:
-            self._reject_repair(reason, can_continue=progress.would_retry_begin_step)
+            self._reject_repair(
+                reason_to_reject, should_advise_retry=progress.would_retry_begin_step
+            )
 
-    def _reject_repair(self, reason: str, *, can_continue: bool) -> None:
+    def _reject_repair(self, reason: str, *, should_advise_retry: bool) -> None:
         """Let the task die again, with an error that explains why it was not repaired.
 
         Args:
-            can_continue: Whether an ordinary retry would begin a step, and so is worth advising.
+            should_advise_retry: Whether `raftq task retry` would begin a step, and so help.
         """
         task_id = self._attempt.task_id
-        if can_continue:
+        if should_advise_retry:
             advice = f"`raftq task retry {task_id}` continues it with its unfinished steps"
         else:
             advice = (
@@ -151,4 +174,4 @@ class DryRunEnd:
             )
         self._state.stop = None  # The stop that ends a dry run would requeue the task instead.
         self._state.fatal_error = InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}")
-        self._request.close()
+        self._request.drop()

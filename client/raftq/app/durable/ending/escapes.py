@@ -14,9 +14,9 @@ from raftq.app.errors.frozen import add_note
 from raftq.app.errors.groups import leaves
 from raftq.protocol.steps import RecordedStep, StepKind
 
-_OTHER_STEPS_MAX: Final = 10
+_STARTED_STEPS_MAX: Final = 10
 """A large cancelled TaskGroup must not use up the task's limit of failures."""
-_WAIT_ERRORS: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed}
+_ERROR_CLASS_BY_WAIT_KIND: Final = {StepKind.TIMEOUT: WaitTimeout, StepKind.TASKS: TaskFailed}
 _RETRY_ADVICE: Final = (
     "the retry runs the failed step again, although the task has run other steps since it failed; "
     "if those undo anything, the task is a saga, and a saga needs @app.durable"
@@ -43,39 +43,35 @@ class Escapes:
         self._outbox: Final = outbox
 
     def verdict_of(self, error: BaseException) -> Verdict:
-        """Decide what happens to the failures that have escaped as an exception."""
+        """Decide which failed steps run again, after `error` has ended the attempt."""
         received, is_strict = self._failures.received, self._attempt.is_strict
         return verdicts.decide(error, received, self._contexts, is_strict=is_strict)
 
     def recorded_failures_of_subtasks(self) -> list[StepFailure]:
-        """Return the recorded failures that have ended an asyncio task which the task started."""
+        """Return the recorded step failures that have ended a subtask."""
         search = CauseSearch(self._failures.received, self._contexts)
         return search.recorded_causes_of_failed_subtasks()
 
     def withdraw_failures(self, verdict: Verdict) -> None:
-        """Queue the steps that the next attempt runs again as "started, but without an outcome".
+        """Withdraw the failures that the verdict names, so that their steps run again."""
+        for failure, may_have_been_handled in verdict.withdrawals():
+            self._outbox.withdraw(failure, has_dependents=may_have_been_handled)
 
-        These are the steps whose failures the verdict withdraws. An `@app.durable` adds the other
-        steps that have no recorded outcome, such as those that a TaskGroup has cancelled.
-        """
-        for stored, has_dependents in verdict.withdrawals():
-            self._outbox.withdraw(stored, has_dependents=has_dependents)
-        if self._attempt.is_strict:
-            withdrawn_names = {stored.name for stored, _ in verdict.withdrawals()}
-            self._record_other_steps_as_started(except_names=withdrawn_names)
+    def record_start_of_unrecorded_steps(self, verdict: Verdict) -> None:
+        """Record the start of the steps whose failures are only in memory when the attempt fails.
 
-    def _record_other_steps_as_started(self, except_names: set[str]) -> None:
-        """Record the start of each step whose failure is only in memory, and would now be lost.
-
-        For example, "pay" failed in a TaskGroup, which cancelled "ship". That step may have had an
+        For example, "pay" failed in a TaskGroup, which cancelled "ship". "ship" may have had an
         effect, so `run.patched` must not later choose a branch without it.
         """
+        # Withdrawing a failure already records that its step has started.
+        withdrawn_names = {failure.name for failure, _ in verdict.withdrawals()}
         latest_failure_by_step = {
             failure.stored.name: failure.stored
             for failure in self._failures.held()
-            if _must_replay_call_again(failure) and failure.stored.name not in except_names
+            if _is_start_worth_recording(failure) and failure.stored.name not in withdrawn_names
         }
-        for stored in list(latest_failure_by_step.values())[-_OTHER_STEPS_MAX:]:
+        # The cluster limits a task's failures, so only the last few of a large group are recorded.
+        for stored in list(latest_failure_by_step.values())[-_STARTED_STEPS_MAX:]:
             self._outbox.record_as_started(stored)
 
     def record_step_that_raised(self, fatal_error: Exception) -> None:
@@ -111,21 +107,21 @@ class Escapes:
                 f"A retry repeats the handler of step {name!r}, but not the step. To end the task "
                 "at once, raise the handler's error `from` the step's."
             )
-        if name := self._name_of_collected_failure(verdict):
+        if self._attempt.is_strict and (name := self._name_of_failed_step_in_subtask(verdict)):
             return (
                 f"A retry does not repeat the failed step {name!r}, because other steps followed "
                 "it."
             )
         return None
 
-    def _name_of_collected_failure(self, verdict: Verdict) -> str | None:
-        """Return a step that stays failed in a strict task, although its error has not escaped.
+    def _name_of_failed_step_in_subtask(self, verdict: Verdict) -> str | None:
+        """Return the first failed step that has ended a subtask, if no step ended the attempt.
 
-        For example, `gather(…, return_exceptions=True)` collected the failure of "pay", and the
-        task then raised an error of its own. The user may expect the retry to run "pay" again.
+        For example, `gather(…, return_exceptions=True)` returned the failure of "pay", and the task
+        then raised an error of its own. The user may expect the retry to run "pay" again.
         """
-        has_step_failure_escaped = bool(verdict.decisions)
-        if has_step_failure_escaped or not self._attempt.is_strict:
+        has_step_ended_attempt = len(verdict.decisions) > 0
+        if has_step_ended_attempt:
             return None
         failures = self.recorded_failures_of_subtasks()
         return failures[0].stored.name if failures else None
@@ -147,31 +143,37 @@ class Escapes:
         )
 
     def _name_of_unrepairable_step(self) -> str | None:
-        """Return a failed step inside another step that has no record, if there is one.
+        """Return the name of a failed nested step that `raftq task repair` cannot reach, if any.
 
-        For example, the step "checkout" called "pay", whose failure is recorded, and then failed
-        itself. The dry runs of `raftq task repair` stop before "checkout" begins, so they never
-        reach "pay".
+        For example, the step "checkout" called the step "pay". The failure of "pay" is recorded,
+        but the later failure of "checkout" is not. A repair's dry runs stop before any step that
+        has no record, so they never enter "checkout".
         """
-        unrecorded_steps = {failure.operation for failure in self._failures.held()}
+        steps_with_unrecorded_failure = {failure.operation for failure in self._failures.held()}
         for failure in self._failures.received:
-            if failure.is_recorded and failure.operation.enclosing_step in unrecorded_steps:
+            enclosing_step = failure.operation.enclosing_step
+            if failure.is_recorded and enclosing_step in steps_with_unrecorded_failure:
                 return failure.stored.name
         return None
 
 
-def _must_replay_call_again(failure: StepFailure) -> bool:
-    """Return whether a failed step may have had an effect, so that no replay may leave it out."""
-    may_have_had_effect = failure.note.is_strict_step and failure.operation.has_started
-    # A replay may always skip a call from inside another step, or from another thread.
-    return may_have_had_effect and not failure.note.is_nested_or_threaded
+def _is_start_worth_recording(failure: StepFailure) -> bool:
+    """Return whether a failed step may have had an effect, and every replay must reach its call."""
+    if failure.note.is_nested_or_threaded:
+        return False  # A replay may skip a call from inside another step, or from another thread.
+    return failure.note.is_strict_step and failure.operation.has_started
 
 
-def name_of_escaped_wait(last_step: RecordedStep | None, error: BaseException) -> str | None:
+def name_of_escaped_wait(last_record: RecordedStep | None, error: BaseException) -> str | None:
     """Return the name of the task's last operation, if it is a wait whose error ended the attempt.
 
-    That error is `WaitTimeout` after a timeout, or `TaskFailed` after a join.
+    Args:
+        last_record: The record of the operation that returned last, if there is one.
+        error: The exception that has ended the attempt.
     """
-    if last_step is None or (error_class := _WAIT_ERRORS.get(last_step.kind)) is None:
+    if last_record is None or last_record.kind not in _ERROR_CLASS_BY_WAIT_KIND:
         return None
-    return last_step.name if any(isinstance(leaf, error_class) for leaf in leaves(error)) else None
+    # A wait raises `WaitTimeout` after a timeout, and `TaskFailed` after a join.
+    error_class = _ERROR_CLASS_BY_WAIT_KIND[last_record.kind]
+    has_escaped = any(isinstance(leaf, error_class) for leaf in leaves(error))
+    return last_record.name if has_escaped else None

@@ -39,39 +39,50 @@ class ReturnChecks:
         self._repeated_work: Final = repeated_work
 
     async def check(self, driver: StepDriver) -> None:
-        """Check that a function that has returned has made all the calls of earlier runs.
+        """Check that the task's function has made all the calls of earlier runs before returning.
 
-        A failed check ends the run with a stop or a fatal error, and the later ones are skipped.
+        A failed check stores a stop or a fatal error in the run's state, which sets `is_ending`.
+        Only the first problem is reported.
         """
         if self._cursor.uncalled_required and not self._state.is_ending:
             await self._diverge_if_records_were_skipped(driver)
         if self._records.unfinished_steps and not self._state.is_ending:
-            self._end_run_if_unfinished_steps_were_skipped()
-        if self._feed.writer is not None and not self._state.is_ending:
-            self._feed.end_replay(
-                self._calls.open_operations
-            )  # Items since the last recorded call are new.
+            self._store_problem_if_unfinished_step_was_skipped()
+
+    def send_withheld_feed_items(self) -> None:
+        """Send the items that a replay has emitted after its last recorded call, once it returns.
+
+        A replay withholds its items, because an earlier run has probably sent them. No recorded
+        call has followed these items, so they count as new.
+        """
+        has_feed = self._feed.writer is not None
+        if has_feed and not self._state.is_ending:
+            self._feed.end_replay(self._calls.open_operations)
 
     async def _diverge_if_records_were_skipped(self, driver: StepDriver) -> None:
-        """Report the recorded calls that are still missing once the subtasks have replayed."""
+        """Let the subtasks finish their replay, and then report any uncalled required record."""
         self._state.raise_if_stopped()  # The worker may have interrupted the replay.
         if self._attempt.is_strict:
             await self._wait_for_subtasks_to_replay(driver)
         with suppress(InvalidStep):  # It is stored as the run's fatal error, and raised later.
-            diverge_if_records_skipped(self._state, self._cursor, "returned")
+            diverge_if_records_skipped(self._state, self._cursor, event="returned")
 
-    def _end_run_if_unfinished_steps_were_skipped(self) -> None:
-        """End the run if it has left out a step that an earlier run started."""
-        # The run's state keeps the fatal error or the stop, which takes effect later.
+    def _store_problem_if_unfinished_step_was_skipped(self) -> None:
+        """Store a fatal error or a stop if the task has returned without an unfinished step.
+
+        An earlier run has started that step, so it may have had an effect.
+        """
+        # The check stores the error or the stop in the run's state, where `RunEnd` finds it. It
+        # also raises in order to unwind the task's function, but that has already returned.
         with suppress(InvalidStep, Suspended):
-            self._repeated_work.check_unfinished_steps("returned")
+            self._repeated_work.check_unfinished_steps(event="returned")
 
     async def _wait_for_subtasks_to_replay(self, driver: StepDriver) -> None:
         """Let asyncio tasks that outlive the function finish their replay.
 
         After `create_task(notify())` and `return`, the recorded step in `notify` may not have been
-        called yet, and would look skipped. A new operation may begin only after the replay, so this
-        waits by pretending to be one.
+        called yet, and would look skipped. A new operation gets its turn to begin only after the
+        replay has finished. So this method waits for the turn of a placeholder operation.
         """
         if driver.turns is None:  # The task is not async.
             return

@@ -13,13 +13,13 @@ from raftq.app.durable.ending.dry_run_end import DryRunEnd
 from raftq.app.durable.ending.escapes import Escapes, name_of_escaped_wait
 from raftq.app.durable.ending.final_stops import FinalStops, is_interrupt
 from raftq.app.durable.ending.return_checks import ReturnChecks
+from raftq.app.durable.failures.received import StepFailure
 from raftq.app.durable.operations.signal_values import SignalValues
 from raftq.app.durable.ordering.turns import POLL_SECONDS
 from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.run.attempt import DurableAttempt, LeasedRun
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.state import RunState
-from raftq.app.durable.run.stops import Stop
 from raftq.app.errors import Suspended
 from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import SuspendItem
@@ -65,29 +65,44 @@ class RunEnd:
         """End the run, and return whether a stop, such as a suspension, replaces its outcome.
 
         Args:
-            error: What the function has raised, or None if it has returned.
+            error: What the task's function has raised, or None if it has returned.
 
         Raises:
             Exception: An error of raftq's own that replaces the function's outcome.
         """
+        await self._finish_and_record(error)
+        stop = self._state.stop
+        if stop is None:
+            self._raise_fatal_error_if_caught(error)
+            return False
+        if is_interrupt(error):  # A stop must not hide a time limit, for example.
+            return False
+        if stop.error is not None:  # For example, a codec has failed.
+            raise stop.error
+        if isinstance(stop.suspension, SuspendItem) and self._has_swallowed_suspended(error):
+            self._warn_of_swallowed_suspension(stop.suspension.name, error)
+        return True
+
+    async def _finish_and_record(self, error: BaseException | None) -> None:
+        """Finish a run whose function has returned or raised `error`, and send its last records."""
         try:
             if self._dry_run is None:
                 await self._finish_real_run(error)
             else:
-                await self._finish_open_operations(error)
-                await self._dry_run.finish(self._driver, error)
+                await self._finish_dry_run(self._dry_run, error)
             has_returned = error is None and self._state.stop is None
             self._repeated_work.warn_if_recorded_step_was_replaced(has_returned=has_returned)
-            await self._record_ending(error)
+            await self._send_last_records(error)
         except Suspended:
-            pass  # The run was stopped meanwhile, for example by a lost lease.
+            pass  # The run was stopped meanwhile, for example by a lost lease. `end` reports that.
         finally:
             self._state.mark_function_ended()
             self._run.has_new_steps = self._recorder.has_new_steps
-        if (stop := self._state.stop) is not None:
-            return self._apply_stop_unless_interrupted(stop, error)
-        self._raise_fatal_error_if_caught(error)
-        return False
+
+    async def _finish_dry_run(self, dry_run: DryRunEnd, error: BaseException | None) -> None:
+        """Let the open operations of a repair's dry run end, and then store its result."""
+        await self._finish_open_operations(error)
+        await dry_run.finish(self._driver, error)
 
     async def _finish_real_run(self, error: BaseException | None) -> None:
         """Check the replay, wait for running steps, and decide whether a stop replaces `error`."""
@@ -95,11 +110,16 @@ class RunEnd:
         # their recorded calls, and `_finish_open_operations` rejects all further calls.
         if error is None:
             await self._return_checks.check(self._driver)
+            self._return_checks.send_withheld_feed_items()
         await self._finish_open_operations(error)
         self._final_stops.stop_unless_task_is_at_fault(error)
 
     async def _finish_open_operations(self, error: BaseException | None) -> None:
-        """Reject new calls, and let running steps be recorded, such as a failed one's siblings."""
+        """Reject new calls, and wait until the open operations of an async task have ended.
+
+        For example, one step in a `gather` has failed. The others are still running, and their
+        values must be recorded.
+        """
         self._state.mark_function_ended(has_failed=error is not None)
         if self._driver.turns is None:  # Only an async task waits for concurrent operations.
             return
@@ -112,32 +132,36 @@ class RunEnd:
         while self._calls.open_operations:
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _record_ending(self, error: BaseException | None) -> None:
-        """Send what the next run of the task must know. A task that has succeeded has no next."""
-        if self._ends_like_crash():
+    async def _send_last_records(self, error: BaseException | None) -> None:
+        """Send what the task's next run must know. After a success there is no next run."""
+        if self._has_lost_right_to_record():
             return
-        stop, fatal_error = self._state.stop, self._state.fatal_error
-        if fatal_error is not None:
+        if (fatal_error := self._state.fatal_error) is not None:
             self._escapes.record_step_that_raised(fatal_error)
-        if stop is not None or fatal_error is not None:  # The function's own outcome is ignored.
-            await self._send_records(escaped_wait_name=None)
+            await self._send_outbox_or_warn()
+        elif self._state.stop is not None:  # For example, the task is suspended.
+            await self._send_outbox_or_warn()
         elif error is not None:
             await self._record_failed_attempt(error)
 
-    def _ends_like_crash(self) -> bool:
-        """Return whether the run must send nothing more, for example after losing its lease."""
+    def _has_lost_right_to_record(self) -> bool:
+        """Return whether the lease is lost, the worker is stopping, or the run was abandoned."""
         if self._attempt.is_lost_or_stopping:
             return True
         stop = self._state.stop
-        # With an error, such as a codec's, even an abandoned run fails its attempt as usual.
-        return stop is not None and stop.is_abandoned and stop.error is None
+        if stop is None or not stop.is_abandoned:
+            return False
+        # A run that was abandoned with an error, such as a codec's, still sends its outbox.
+        return stop.error is None
 
     async def _record_failed_attempt(self, error: BaseException) -> None:
-        """Send which steps and waits a retry repeats, after the task's function has raised."""
-        last_step = self._calls.last_returned_record
+        """Record which steps and waits a retry repeats, after the task's function has raised."""
+        last_record = self._calls.last_returned_record
         self._apply_verdict(error)
-        self._signal_values.prepare_retry_of_malformed_signals(last_step)
-        await self._send_records(name_of_escaped_wait(last_step, error))
+        # If the task's last operation was a wait, its malformed signal or its timeout may be what
+        # has ended the attempt. A retry can then wait again.
+        self._signal_values.prepare_retry_of_malformed_signals(last_record)
+        await self._send_outbox_or_warn(escaped_wait_name=name_of_escaped_wait(last_record, error))
 
     def _apply_verdict(self, error: BaseException) -> None:
         """Decide whether the task is retried after its error, and which steps then run again."""
@@ -149,27 +173,20 @@ class RunEnd:
         self._escapes.warn_if_handled_step_runs_again(verdict)
         self._escapes.explain_if_step_stays_failed(verdict, error)
         self._escapes.withdraw_failures(verdict)
+        if self._attempt.is_strict:
+            self._escapes.record_start_of_unrecorded_steps(verdict)
 
-    async def _send_records(self, escaped_wait_name: str | None) -> None:
-        """Send the outbox and the wait whose error has escaped. Only warn if that is rejected."""
+    async def _send_outbox_or_warn(self, *, escaped_wait_name: str | None = None) -> None:
+        """Send the queued records, and only log a warning if the cluster rejects them.
+
+        Args:
+            escaped_wait_name: The wait whose error ended the attempt. A manual retry restarts it.
+        """
+        caught_failures: list[StepFailure] = []  # No further operation can act on a failure.
         try:
-            await self._recorder.flush(self._driver, [], escaped_wait_name)
+            await self._recorder.flush(self._driver, caught_failures, escaped_wait_name)
         except RaftqError as rejection:  # It must not hide the task's own error.
             self._attempt.warn("failure_not_recorded", error=str(rejection))
-
-    def _apply_stop_unless_interrupted(self, stop: Stop, error: BaseException | None) -> bool:
-        """Return whether a stop, such as a suspension, replaces the function's result or `error`.
-
-        Raises:
-            Exception: The error with which the stop fails the attempt, such as a CodecError.
-        """
-        if is_interrupt(error):  # A stop must not hide a time limit, for example.
-            return False
-        if stop.error is not None:
-            raise stop.error
-        if isinstance(stop.suspension, SuspendItem) and self._has_swallowed_suspended(error):
-            self._warn_of_swallowed_suspension(stop.suspension.name, error)
-        return True
 
     def _raise_fatal_error_if_caught(self, error: BaseException | None) -> None:
         """Fail the attempt with its fatal error, such as a divergence, if the function caught it.

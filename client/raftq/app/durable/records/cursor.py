@@ -6,6 +6,7 @@ has returned. Between the two, an async operation waits for its turn.
 
 from collections import deque
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from raftq.app.durable.records.loaded import LoadedRecords
@@ -30,8 +31,8 @@ class ReplayCursor:
     """The required records that this run has not called yet, as an ordered set."""
     inserted_step_names: list[str]
     """The operations that newer code has added at a point that older code had already passed."""
-    _unconsumed_by_name: dict[str, deque[StepRecord]]
-    """The records that are left for the open call of each name, and for its later calls."""
+    _unreceived_by_name: dict[str, deque[StepRecord]]
+    """By name, the records whose calls have not ended in this run, oldest first."""
     _last_received_position_by_version: dict[int, int]
     """By the version that recorded it, the highest position that this run has received."""
     _furthest_received_required: StepRecord | None
@@ -44,10 +45,13 @@ class ReplayCursor:
     def reset_to_loaded_records(self) -> None:
         """Start over with the records that are now loaded, as if the task had made no call yet."""
         by_name, outcomes = self._records.by_name, self._records.outcomes
-        self._unconsumed_by_name = {name: deque(records) for name, records in by_name.items()}
+        # No recorded call has been repeated yet.
+        self.uncalled_required = {record: None for record in outcomes if record.is_required}
+        # No recorded outcome has been returned to the task yet.
+        self._unreceived_by_name = {name: deque(records) for name, records in by_name.items()}
         self._last_received_position_by_version = {}
         self._furthest_received_required = None
-        self.uncalled_required = {record: None for record in outcomes if record.is_required}
+        # A step is inserted if newer code has added it between two steps that older code recorded.
         self.inserted_step_names = [record.name for record in outcomes if record.note.is_inserted]
 
     # ------------------------------------------------------------ moving the cursor
@@ -55,11 +59,12 @@ class ReplayCursor:
     def match_call(self, name: str) -> CallRecords:
         """Find the records for the next call of a name, and mark them as called.
 
-        This returns the same records until `consume_records` removes them, when the call ends.
+        A name's records start with the failed tries of that call, followed by its outcome.
+        They stay in place until the call ends, and `consume_records` removes them.
         """
         self.mark_name_reached(name)
         failed_tries: list[StepRecord] = []
-        for record in self._unconsumed_by_name.get(name, ()):
+        for record in self._unreceived_by_name.get(name, ()):
             self._mark_called(record)
             if record.kind is not RecordKind.FAILED_TRY:
                 return CallRecords(record, failed_tries)
@@ -67,24 +72,28 @@ class ReplayCursor:
         return CallRecords(None, failed_tries)
 
     def mark_name_reached(self, name: str) -> None:
-        """Mark the records that belong to a step as called, apart from its outcomes."""
-        self._mark_unfinished_called(name)
-        self._mark_implied_markers_called(name)
+        """Mark the records that a call of the step `name` accounts for, without replaying them.
 
-    def _mark_unfinished_called(self, name: str) -> None:
+        They are the records of the step's unfinished starts, and the markers of the patches whose
+        `if` stood directly before the step. The replay has now not skipped any of them.
+        """
+        self._mark_unfinished_starts_called(name)
+        self._mark_patches_before_step_called(name)
+
+    def _mark_unfinished_starts_called(self, name: str) -> None:
         """Mark the records which show that earlier runs started a step, and did not finish it."""
         for record in self._records.unfinished_steps:
             if record.name == name:
                 record.is_called = True
 
-    def _mark_implied_markers_called(self, name: str) -> None:
-        """Let the call of a step stand in for the `run.patched` that once preceded it.
+    def _mark_patches_before_step_called(self, step_name: str) -> None:
+        """Mark the patch markers that were recorded directly before a step as called.
 
-        If `if run.patched("tax"):` has been deleted above the step "add-tax", nothing asks for the
-        marker of "tax" any more. Calling "add-tax" then counts as calling the marker.
+        This lets a user delete `if run.patched("tax"):` above the step "add-tax". The task then no
+        longer calls `run.patched`, so the call of "add-tax" counts for the marker of "tax".
         """
         for marker in self._records.patch_markers.values():
-            if marker.note.skippable_at_step == name:
+            if marker.note.skippable_at_step == step_name:
                 # Code that is older than the marker cannot be the code that deleted the `if`.
                 is_from_newer_code = marker.note.version > self._records.replay_version
                 if not is_from_newer_code:
@@ -100,20 +109,24 @@ class ReplayCursor:
         self.uncalled_required.pop(record, None)
 
     def advance_to_position(self, position: int, note: Note) -> None:
-        """Advance the cursor to the position of an outcome that the task has received.
+        """Remember the position of an outcome that the task has received, if it is the highest yet.
 
-        An inserted step does not advance it. If version 1 recorded "a" at 1 and "b" at 2, and
-        version 2 inserts "x" between them, "x" gets position 3 although "b" still lies ahead.
+        Each `version=` of the code has its own highest position, because two versions may call the
+        same steps in different orders.
         """
-        last_positions = self._last_received_position_by_version
-        if not note.is_inserted and position > last_positions.get(note.version, 0):
-            last_positions[note.version] = position
+        if note.is_inserted:
+            # Version 1 recorded "a" at 1 and "b" at 2, and version 2 inserts "x" between them. "x"
+            # gets position 3, which must not make "b" look skipped.
+            return
+        highest_position = self._last_received_position_by_version.get(note.version, 0)
+        if position > highest_position:
+            self._last_received_position_by_version[note.version] = position
 
     def advance_and_find_overtaker(self, record: StepRecord) -> StepRecord | None:
-        """Advance the cursor to a replayed record, and return any record that has overtaken it.
+        """Advance to a replayed record, and return a later record that was received before it.
 
-        If "a" originally returned before "b", but this run has already received "b", then receiving
-        "a" returns the record of "b". The usual result is None.
+        For example, "a" originally returned before "b", but this run has already received "b". For
+        the record of "a", the result is the record of "b". It is None if the order is unchanged.
         """
         self.advance_to_position(record.position, record.note)
         if not record.is_required:  # Only required records have to keep their order.
@@ -126,7 +139,7 @@ class ReplayCursor:
 
     def consume_records(self, name: str) -> None:
         """Remove the records of a call that has ended: its failed tries, and then its outcome."""
-        records = self._unconsumed_by_name.get(name)
+        records = self._unreceived_by_name.get(name)
         while records:
             removed = records.popleft()
             if removed.kind is not RecordKind.FAILED_TRY:
@@ -140,12 +153,12 @@ class ReplayCursor:
         """
         record = load_record(step)
         record.is_optional = True
-        self._unconsumed_by_name.setdefault(step.name, deque()).append(record)
+        self._unreceived_by_name.setdefault(step.name, deque()).append(record)
 
     def take_uncalled_required_names(self) -> list[str]:
         """Remove the required records that this run has not called, and return their names.
 
-        A lenient task continues after skipping them, and must not be warned about them again.
+        An `@app.task` continues after skipping records. Removing them prevents a second warning.
         """
         records = list(self.uncalled_required)  # Other threads may change the original.
         distinct_names = list(dict.fromkeys([record.name for record in records]))
@@ -156,16 +169,16 @@ class ReplayCursor:
 
     def next_record(self, name: str) -> StepRecord | None:
         """Return the first record of a name that this run has not received."""
-        records = self._unconsumed_by_name.get(name)
+        records = self._unreceived_by_name.get(name)
         return records[0] if records else None
 
     def has_record_to_replay(self, name: str) -> bool:
         """Return whether a name has a record that this run has not received."""
-        return bool(self._unconsumed_by_name.get(name))
+        return bool(self._unreceived_by_name.get(name))
 
     def has_result_to_replay(self, name: str) -> bool:
         """Return whether a recorded result of this name is still to be received."""
-        records = self._unconsumed_by_name.get(name)
+        records = self._unreceived_by_name.get(name)
         # A name's failures come first, so only its last record can be a result.
         return records[-1].is_completed if records else False
 
@@ -210,22 +223,20 @@ class ReplayCursor:
         Args:
             has_open_operations: Whether this run has called an operation that has not ended yet.
         """
-        has_conclusive_records_ahead = bool(
-            self.uncalled_required
-            or self.unfinished_steps_ahead()
-            or self.older_code_records_ahead()
-        )
-        if has_conclusive_records_ahead:
+        if self.uncalled_required or self.unfinished_steps_ahead():
             return True
-        # Any other outcome is one that a replay may skip, such as a nested step. It may come from
-        # inside an open operation or from the `except` block around one, and then proves nothing.
+        if self.older_code_records_ahead():
+            return True
+        # Only outcomes that a replay may skip can be left, such as those of nested steps.
         if has_open_operations:
+            # They may come from inside an open operation, or from the `except` block around it.
+            # Then the earlier run was at the same point as this run.
             return False
         skippable_outcomes_ahead = self._not_yet_reached(self._records.outcomes)
         return len(skippable_outcomes_ahead) > 0
 
     def due_records(self, *, is_from_subtask: bool) -> Iterator[StepRecord]:
-        """Yield the required records whose calls a strict task could be repeating right now.
+        """Yield the required records whose calls an `@app.durable` could be repeating right now.
 
         If "ship" was originally called after "pay" had returned, it is due once this run has
         received "pay".
@@ -234,26 +245,33 @@ class ReplayCursor:
             is_from_subtask: True for the calls of subtasks, and False for the function's own calls.
         """
         if not self._records.is_strict:
-            return
+            return  # An `@app.task` may skip recorded calls, so its next call is unknown.
         last_received_position = self._last_received_position
+        candidates = self._uncalled_operation_records(is_from_subtask=is_from_subtask)
+        if not is_from_subtask:
+            candidates = islice(candidates, 1)  # The task's function makes one call at a time.
+        for record in candidates:
+            if record.note.called_after_position <= last_received_position:
+                yield record
+
+    def _uncalled_operation_records(self, *, is_from_subtask: bool) -> Iterator[StepRecord]:
+        """Yield the uncalled required records of either the subtasks or the task's function."""
         for record in self.uncalled_required:
             is_of_operation = record.kind is not RecordKind.PATCH_MARKER
             if is_of_operation and record.note.is_from_subtask == is_from_subtask:
-                if record.note.called_after_position <= last_received_position:
-                    yield record
-                if not is_from_subtask:
-                    return  # The function makes one call at a time, so only its first can be due.
+                yield record
 
     def next_value_of_each_name(self) -> Iterator[RecordedStep]:
         """For each name whose next call would get a recorded value, yield that value.
 
-        A signal wait without a record searches them for one that was recorded under another name.
+        A signal wait that has no record looks among these values, because other code may have
+        recorded the same wait under another name.
         """
-        for records in list(self._unconsumed_by_name.values()):  # Other threads may add names.
+        for records in list(self._unreceived_by_name.values()):  # Other threads may add names.
             if not records:
                 continue
             next_record = records[0]
-            # An optional record belongs to code that may never run again, such as an old handler.
+            # An optional record may never be called, as in an `except` block that is now skipped.
             if next_record.is_completed and not next_record.is_optional:
                 yield next_record.step
 

@@ -1,7 +1,8 @@
 """The records of a task's earlier runs, sorted by their kind and their role in a replay."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import pairwise
 from typing import Final
 
 from raftq.app.durable.records import notes
@@ -73,8 +74,7 @@ class LoadedRecords:
     def load(self, stored: StepList, declared_version: int) -> None:
         """Replace the contents with a task's stored records, and index them for the replay.
 
-        This works in place because a hook may call an operation before the records are read, and
-        the parts that it uses already hold this object.
+        The object is updated in place, because other parts of the engine already hold it.
 
         Args:
             stored: The task's steps, failures and unread signals, as the cluster returns them.
@@ -92,27 +92,21 @@ class LoadedRecords:
 
         # Each of these reads the attributes that the previous ones have set.
         self._index_calls(failures, completed)
+        self.reordered_by_repairs = _reordered_by_repairs(self.outcomes, failures)
         self._index_code_changes(failures, completed)
         self.replay_version = self._version_to_replay_with(declared_version)
         self._mark_required_records()
 
     def _index_calls(self, failures: list[StepRecord], completed: list[StepRecord]) -> None:
-        """Index the records of the task's operations, by name and in the order of a replay."""
-        replayed = [failure for failure in failures if failure.is_replayable] + completed
-        obsolete_handler_ranges = _obsolete_handler_ranges(failures)
-        self.by_name = _group_by_name(replayed)
-        for records_of_name in self.by_name.values():
-            _mark_optional(records_of_name, obsolete_handler_ranges)
-
-        self.outcomes = _outcomes_in_order(replayed)
-        self.unfinished_steps = [
-            record
-            for record in _of_kind(RecordKind.UNFINISHED, failures)
-            if record.name not in self.by_name  # Otherwise the step has an outcome by now.
-            and not _is_within(record, obsolete_handler_ranges)
-        ]
+        """Index the records of the task's operations, and mark those that a replay may skip."""
+        replayable = [failure for failure in failures if failure.is_replayable] + completed
+        self.by_name = _group_by_name(replayable)
+        self.outcomes = _outcomes_in_order(replayable)
+        self.unfinished_steps = _unfinished_steps(failures, names_with_outcome=self.by_name.keys())
         self.call_records = self.outcomes + self.unfinished_steps
-        self.reordered_by_repairs = _reordered_by_repairs(self.outcomes, failures)
+
+        _mark_optional_if_in_handler_of_withdrawn_failure(replayable, failures)
+        _mark_optional_if_lost_to_cancellation(self.by_name)
 
     def _index_code_changes(self, failures: list[StepRecord], completed: list[StepRecord]) -> None:
         """Collect the patches and the renamed steps that earlier runs have recorded."""
@@ -148,39 +142,40 @@ class LoadedRecords:
     def _version_to_replay_with(self, declared_version: int) -> int:
         """Return the declared version, but make an `@app.task` strict if changed code has run it.
 
-        For example, version 2 has recorded steps, and is rolled back to an `@app.task`. That
-        replays as version 1, so that a divergence stops it instead of only logging a warning.
+        For example, version 2 has recorded steps, and is rolled back to an `@app.task`. The task
+        then replays like an `@app.durable` of version 1, which a divergence stops.
         """
+        is_declared_durable = declared_version != LENIENT_VERSION
+        if is_declared_durable:
+            return declared_version
         has_patches = bool(self.patch_markers or self.required_patches)
         was_run_by_changed_code = has_patches or self.newest_version() > FIRST_VERSION
-        if was_run_by_changed_code:
-            return max(declared_version, FIRST_VERSION)
-        return declared_version
+        return FIRST_VERSION if was_run_by_changed_code else LENIENT_VERSION
 
     def _mark_required_records(self) -> None:
-        """Mark the records that this code must repeat, and list those that only older code must."""
+        """Mark the records that this code must repeat, and list the outcomes of older code."""
         for record in self.call_records:
             record.is_required = self._is_required(record)
         self.from_older_code = []
-        if self.is_strict:
-            self.from_older_code = list(filter(self._is_required_only_by_older_code, self.outcomes))
+        if self.is_strict:  # An `@app.task` has no version, so no code is older.
+            self.from_older_code = list(filter(self._is_excused_by_code_change, self.outcomes))
 
     def _is_required(self, record: StepRecord) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
         has_position = record.position > 0  # Workers of older releases stored none.
-        is_binding_for_this_code = self._must_match(record.position, record.note)
-        return has_position and is_binding_for_this_code and not record.may_be_skipped_by_any_code
+        must_match = self._must_match(record.position, record.note)
+        return has_position and must_match and not record.may_be_skipped_by_any_code
 
-    def _is_required_only_by_older_code(self, outcome: StepRecord) -> bool:
-        """Return whether this code may skip an outcome only because other code has recorded it.
+    def _is_excused_by_code_change(self, outcome: StepRecord) -> bool:
+        """Return whether this code may skip an operation that unchanged code would have to repeat.
 
-        That code had a lower `version=`, or an operator override has followed the record.
+        It may if a lower `version=` recorded the outcome, or if an operator override followed it.
         """
-        is_binding_for_this_code = self._must_match(outcome.position, outcome.note)
-        if is_binding_for_this_code:
-            return False
-        is_of_operation = outcome.kind is not RecordKind.PATCH_MARKER
-        return is_of_operation and not outcome.may_be_skipped_by_any_code
+        if self._must_match(outcome.position, outcome.note):
+            return False  # Neither a higher version nor an override excuses this code.
+        if outcome.kind is RecordKind.PATCH_MARKER:
+            return False  # A marker records an answer of `run.patched`, and not an operation.
+        return not outcome.may_be_skipped_by_any_code
 
     # ------------------------------------------------------------ queries
 
@@ -203,8 +198,8 @@ class LoadedRecords:
         """
         if position <= self.override_position:
             return False  # An operator has let this code continue despite the record.
-        if self.replay_version == LENIENT_VERSION:
-            return note.version == LENIENT_VERSION  # It ignores the records of an `@app.durable`.
+        if not self.is_strict:  # An `@app.task` checks only what an `@app.task` has recorded.
+            return not note.is_from_durable_task
         return note.version >= self.replay_version
 
     def newest_version(self) -> int:
@@ -266,10 +261,26 @@ def _group_by_name(records: Iterable[StepRecord]) -> dict[str, list[StepRecord]]
     return dict(groups)
 
 
-def _outcomes_in_order(replayed: Iterable[StepRecord]) -> list[StepRecord]:
-    """Sort records as the task received them. It never receives an operator override."""
-    outcomes = [record for record in replayed if record.kind is not RecordKind.OPERATOR_OVERRIDE]
+def _outcomes_in_order(records: Iterable[StepRecord]) -> list[StepRecord]:
+    """Sort records as the task received them, without operator overrides, which it never sees."""
+    outcomes = [record for record in records if record.kind is not RecordKind.OPERATOR_OVERRIDE]
     return sorted(outcomes, key=lambda record: record.order)
+
+
+def _unfinished_steps(
+    failures: Sequence[StepRecord], names_with_outcome: Container[str]
+) -> list[StepRecord]:
+    """Return the records of the steps that have started, have no outcome, and must run again.
+
+    A step in the `except` block of a withdrawn failure is left out, because a replay may never
+    enter that block.
+    """
+    handler_positions = _handler_positions_of_withdrawn_failures(failures)
+    return [
+        record
+        for record in _of_kind(RecordKind.UNFINISHED, failures)
+        if record.name not in names_with_outcome and not _is_within(record, handler_positions)
+    ]
 
 
 def _last_override_position(completed: Iterable[StepRecord]) -> int:
@@ -294,8 +305,8 @@ def _last_used_position(records: Iterable[StepRecord]) -> int:
     )
 
 
-def _obsolete_handler_ranges(failures: Iterable[StepRecord]) -> list[range]:
-    """Return the positions of records that may come from `except` blocks that never run again.
+def _handler_positions_of_withdrawn_failures(failures: Iterable[StepRecord]) -> list[range]:
+    """For each withdrawn failure, return the positions that its `except` block may have recorded.
 
     For example, "pay" failed at position 3, its `except` block called "alert" at 4, and the failure
     was withdrawn at 5. That gives the range from 4 to 5. "pay" now runs again and may succeed, so a
@@ -312,25 +323,36 @@ def _is_within(record: StepRecord, position_ranges: Iterable[range]) -> bool:
     return any(record.position in positions for positions in position_ranges)
 
 
-def _mark_optional(
-    records_of_name: Sequence[StepRecord], obsolete_handler_ranges: Sequence[range]
+def _mark_optional_if_in_handler_of_withdrawn_failure(
+    records: Iterable[StepRecord], failures: Iterable[StepRecord]
 ) -> None:
-    """Set `is_optional` on the records whose calls a replay may never repeat.
+    """Let a replay skip the records that may come from the `except` block of a withdrawn failure.
+
+    The failed step runs again. If it now succeeds, the task never enters that block.
+    """
+    handler_positions = _handler_positions_of_withdrawn_failures(failures)
+    if not handler_positions:  # Most tasks have no withdrawn failure.
+        return
+    for record in records:
+        if _is_within(record, handler_positions):
+            record.is_optional = True
+
+
+def _mark_optional_if_lost_to_cancellation(by_name: Mapping[str, Sequence[StepRecord]]) -> None:
+    """Let a replay skip each value that was recorded, but that the task never received.
+
+    For example, the value of "pay" gets position 4. A timeout cancels "pay" while that value is
+    being sent, and the cancellation gets position 5. The task need not call "pay" again.
 
     Args:
-        records_of_name: The records of one name: its failures first, and then its value.
-        obsolete_handler_ranges: The positions of records from `except` blocks whose failure has
-            been withdrawn, so that they may never run again.
+        by_name: The records of each name: its failures and cancellations, and then its value.
     """
-    previous_position = _BEFORE_ALL_POSITIONS
-    for record in records_of_name:
-        # If a timeout cancels "pay" while its value is being recorded, the cancellation gets the
-        # higher position. The task never received that value, and need not call "pay" again.
-        was_overtaken_by_cancellation = previous_position >= record.position
-        record.is_optional = was_overtaken_by_cancellation or _is_within(
-            record, obsolete_handler_ranges
-        )
-        previous_position = record.position
+    for records_of_name in by_name.values():
+        for previous, record in pairwise(records_of_name):
+            # A name's positions rise, unless a cancellation was numbered after the value.
+            was_lost_to_cancellation = record.position <= previous.position
+            if was_lost_to_cancellation:
+                record.is_optional = True
 
 
 def _reordered_by_repairs(
@@ -358,16 +380,15 @@ def _malformed_signal_states(
     """Return the waits that have skipped an undecodable signal, or that may skip one now.
 
     A retry may skip a signal that has failed an attempt, and take a corrected one. That is safe
-    only while nothing else has been recorded. If a later run caught the error and called "reject",
-    every replay must raise the error again, so the wait is left out.
+    only while nothing else has been recorded. If a later run has caught the decoding error and
+    recorded a step, every replay must raise the error again, so the wait is left out.
     """
     state_by_wait: dict[str, MalformedSignalState] = {}
     for record in _of_kind(RecordKind.MALFORMED_SIGNAL, failures):
         state = record.note.malformed_signal_state
-        if state is MalformedSignalState.SKIPPED:
+        assert state is not None  # Every record of this kind has a state.
+        has_skipped_signal = state is MalformedSignalState.SKIPPED
+        is_last_record = record.position == last_position
+        if has_skipped_signal or is_last_record:
             state_by_wait[record.name] = state
-        elif state is MalformedSignalState.FAILED_ATTEMPT:
-            is_last_record = record.position == last_position
-            if is_last_record:
-                state_by_wait[record.name] = state
     return state_by_wait

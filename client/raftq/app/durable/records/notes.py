@@ -45,14 +45,19 @@ class RepairProgress(Struct, array_like=True, gc=False):
     request: bytes
     """The value of the operator's signal, which identifies the request."""
     positions_to_hide: list[int] = []
-    """The positions of the failures that the check replays as running steps. It is empty before the
-    first dry run and after a rejection."""
+    """The positions of the failures that the second dry run replays as running steps. It is
+    empty before the baseline dry run has finished, and after the repair was dropped."""
     positions_to_withdraw: list[int] = []
-    """Those of them whose steps then run again."""
+    """The positions of the hidden failures whose steps run again if the repair succeeds."""
     would_retry_begin_step: bool = False
     """Whether an ordinary retry would begin a step, such as a refund that has not finished."""
     baseline_name_digests: list[int] = []
     """The digests of the names that the task calls if it receives all of its failures."""
+
+    @property
+    def has_chosen_failures(self) -> bool:
+        """Whether the baseline dry run has chosen the failures to repair."""
+        return len(self.positions_to_hide) > 0
 
 
 class Note(Struct, omit_defaults=True, gc=False):
@@ -131,6 +136,14 @@ class Note(Struct, omit_defaults=True, gc=False):
     def is_from_durable_task(self) -> bool:
         """Whether an `@app.durable` made the call. An `@app.task` has no version."""
         return self.version != LENIENT_VERSION
+
+    @property
+    def is_patch_marker(self) -> bool:
+        """Whether it belongs to the record that `run.patched` has returned True.
+
+        Every patch marker names the step at which a replay may skip it, and no other record does.
+        """
+        return self.skippable_at_step != ""
 
     @property
     def is_cancellation(self) -> bool:

@@ -25,7 +25,7 @@ class RecordKind(Enum):
     OPERATOR_OVERRIDE = auto()
     """An operator let older code continue the task, so no earlier record is checked any more."""
 
-    # It stores these as failures with `is_replayable`, so a call of their name gets them.
+    # It stores these as failures with `is_replayed`, so a call of their name gets them.
     FAILURE = auto()
     """The operation raised an exception, which every replay raises again."""
     CANCELLATION = auto()
@@ -33,7 +33,7 @@ class RecordKind(Enum):
     FAILED_TRY = auto()
     """One try of a step with `max_attempts` failed. It is counted, but the task never saw it."""
 
-    # It stores these as failures without `is_replayable`, so no replay raises them.
+    # It stores these as failures without `is_replayed`, so no replay raises them.
     UNFINISHED = auto()
     """The step was interrupted, or its failure was withdrawn. It may have had an effect, and it
     runs again."""
@@ -105,9 +105,9 @@ class StepRecord:
     def order(self) -> tuple[int, int]:
         """The key that sorts records in the order in which the task received them.
 
-        That is the order of their positions, except that a cancellation reaches the task at once.
-        If one has position 5, but the task had only received position 2 by then, its key is (2, 5).
-        It sorts between (2, 0) and (3, 0).
+        The key is usually (position, 0). But a cancellation reaches the task at once, ahead of the
+        outcomes that are waiting for their turn. If the task had only received position 2 when the
+        cancellation got position 5, the key is (2, 5), which sorts between (2, 0) and (3, 0).
         """
         if self.note.cancellation_moment is None:
             return self.position, 0
@@ -141,7 +141,7 @@ def load_record(stored: RecordedStep | FailedStep) -> StepRecord:
 
 
 def _kind_of_completed_step(note: Note) -> RecordKind:
-    if note.skippable_at_step:  # Only the marker of a patch has this field.
+    if note.is_patch_marker:
         return RecordKind.PATCH_MARKER
     if note.is_operator_override:
         return RecordKind.OPERATOR_OVERRIDE
@@ -157,7 +157,7 @@ def _kind_of_replayed_failure(note: Note) -> RecordKind:
 
 
 def _kind_of_unreplayed_failure(name: str, note: Note) -> RecordKind:
-    """Classify a record that no replay raises, and that only borrows the format of a failure."""
+    """Classify a record that the cluster stores as a failure, but that no replay raises."""
     if name == PATCH_PREFIX:  # The prefix without a patch's name is reserved for trials.
         return RecordKind.PATCH_TRIAL
     if note.malformed_signal_state is not None:

@@ -1,4 +1,4 @@
-"""The result of a repair's second dry run: whether any call has depended on the hidden failures.
+"""The result of a repair's dry run without the failures: whether any call has depended on them.
 
 A call depends on them if the task makes it when it receives the failures, and does not make it
 while their steps seem to be running. A refund is such a call, so it must prevent the repair.
@@ -9,7 +9,6 @@ from typing import Final
 
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
-from raftq.app.durable.records.record import StepRecord
 from raftq.app.durable.repair.observed_calls import ObservedCalls
 from raftq.app.durable.run.state import RunState
 from raftq.app.durable.run.texts import listed_names
@@ -22,7 +21,7 @@ class DependentCalls:
     Args:
         hidden_failures: The failures whose steps seemed to be still running, oldest first.
         calls: What the task has called without those failures.
-        first_name_digests: The digests of what it called with them, in the first dry run.
+        baseline_name_digests: The digests of the names that it called with those failures.
     """
 
     def __init__(
@@ -33,26 +32,30 @@ class DependentCalls:
         *,
         hidden_failures: Sequence[FailedStep],
         calls: ObservedCalls,
-        first_name_digests: Sequence[int],
+        baseline_name_digests: Sequence[int],
     ) -> None:
         self._state: Final = state
         self._cursor: Final = cursor
         self._calls: Final = calls
-        self._first_name_digests: Final = first_name_digests
-        self._hidden_names: Final = [failure.name for failure in hidden_failures]
+        self._baseline_name_digests: Final = baseline_name_digests
+        self._failed_step_names: Final = [failure.name for failure in hidden_failures]
         self._records_after_failures: Final = [
             record
             for record in records.call_records
             if record.position > hidden_failures[0].position
-            and record.name not in self._hidden_names
+            and record.name not in self._failed_step_names
         ]
 
     def reason_to_reject_repair(self) -> str | None:
-        """Return why the failed steps must not run again, or None if they safely can."""
-        cause = f"the failure of {listed_names(self._hidden_names)}"
-        if missing_names := self._names_of_missing_recorded_calls():
-            return f"{listed_names(missing_names)} waited for {cause}, and may have acted on it"
-        if self._is_unrecorded_call_missing():
+        """Return why a repair must not run the failed steps again, or None if it safely can.
+
+        This dry run has replayed the task as if the failed steps were still running. A call that
+        the task has now left out, such as a refund, was therefore waiting for one of the failures.
+        """
+        cause = f"the failure of {listed_names(self._failed_step_names)}"
+        if omitted_names := self._names_of_omitted_recorded_calls():
+            return f"{listed_names(omitted_names)} waited for {cause}, and may have acted on it"
+        if self._has_omitted_call_of_baseline() or self._is_call_after_failure_unknown():
             return f"an unrecorded step waited for {cause}, and may have acted on it"
         if self._has_taken_another_path():
             how = f" ({self._state.divergence})" if self._state.divergence else ""
@@ -61,38 +64,38 @@ class DependentCalls:
             return f"a timeout of asyncio.wait can hide a step that has acted on {cause}"
         return None
 
-    def _names_of_missing_recorded_calls(self) -> list[str]:
-        """Return the operations that followed the failures, and are not called without them."""
+    def _names_of_omitted_recorded_calls(self) -> list[str]:
+        """Return the operations recorded after the failures, which this dry run has not called."""
         return [
             record.name
             for record in self._records_after_failures
-            if not (record.is_called or _may_any_replay_skip(record))
+            if not record.is_called and not record.may_be_skipped_by_any_code
         ]
 
-    def _is_unrecorded_call_missing(self) -> bool:
-        """Return whether a call that has no record was made only because of the failures.
+    def _has_omitted_call_of_baseline(self) -> bool:
+        """Return whether the task makes a call with the failures that it omits without them.
 
-        For example, the task called "refund", and the worker crashed before that was recorded.
+        Comparing the two dry runs also finds a call that has no record. For example, the task
+        called "refund", and the worker crashed before that was recorded.
         """
-        repeated_digests = set(self._calls.name_digests())
-        has_repeated_first_dry_run = repeated_digests.issuperset(self._first_name_digests)
-        return not has_repeated_first_dry_run or not self._knows_call_after_failures()
+        digests_without_failures = set(self._calls.name_digests())
+        return not digests_without_failures.issuperset(self._baseline_name_digests)
 
-    def _knows_call_after_failures(self) -> bool:
-        """Return whether any call besides the failed step is recorded, or was about to begin.
+    def _is_call_after_failure_unknown(self) -> bool:
+        """Return whether the operation that followed a step's failure has left no trace.
 
-        A failure is recorded only when another operation begins, so there must have been one. If
-        none is known, it has left no record, and is no longer called.
+        A failure is recorded only when another operation begins, so such an operation has existed.
+        If it has no record and was not about to begin in this dry run, it may have been a refund.
         """
-        is_only_failed_step_pending = len(self._calls.names_about_to_begin) == 1
-        return bool(self._records_after_failures) or not is_only_failed_step_pending
+        if self._records_after_failures:
+            return False
+        # The dry run treats the failed step as unfinished, so that step is itself about to begin.
+        is_only_failed_step_about_to_begin = len(self._calls.names_about_to_begin) == 1
+        return is_only_failed_step_about_to_begin
 
     def _has_taken_another_path(self) -> bool:
         """Return whether the dry run has skipped a record, or has not reached a failed step."""
-        has_reached_failed_steps = self._calls.names_about_to_begin.issuperset(self._hidden_names)
-        return bool(self._cursor.uncalled_required) or not has_reached_failed_steps
-
-
-def _may_any_replay_skip(record: StepRecord) -> bool:
-    """Return whether even a correct replay need not repeat the call that made a record."""
-    return record.is_optional or record.note.is_nested_or_threaded
+        has_skipped_record = len(self._cursor.uncalled_required) > 0
+        names_about_to_begin = self._calls.names_about_to_begin
+        has_reached_failed_steps = names_about_to_begin.issuperset(self._failed_step_names)
+        return has_skipped_record or not has_reached_failed_steps

@@ -3,11 +3,12 @@
 A failure is withdrawn only if the task makes all of its calls without it. Two dry runs show that.
 Each one stops before any new operation begins, and requeues the task:
 
-1. The first replays the records as they are. It collects the task's calls, including those that a
-   crash has left without a record, and chooses the failures to withdraw (`choice.py`).
-2. The second replays them as if those steps were still running. A call that is now missing, such as
-   a refund, depended on a failure, so the repair is rejected (`dependent_calls.py`). It hides the
-   concurrent failures together, because any one of them may be enough to cause that call.
+1. The *baseline dry run* replays the records as they are. It collects the task's calls, including
+   those that a crash has left without a record, and chooses the failures to withdraw (`choice.py`).
+2. The *dry run without the failures* hides them: it replays the task as if their steps were still
+   running. A call that is now missing, such as a refund, depended on a failure, so the repair is
+   rejected (`dependent_calls.py`). Concurrent failures are hidden together, because any one of them
+   may be enough to cause that call.
 
 After a successful repair, the task is in the state of one whose worker died in these steps.
 """
@@ -22,7 +23,7 @@ from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.app.durable.run.state import RunState
 from raftq.app.durable.run.stops import Stop
-from raftq.app.errors import InvalidStep, Suspended
+from raftq.app.errors import InvalidStep
 from raftq.protocol.repairs import NOT_REPAIRED
 
 END_OF_DRY_RUN: Final = Stop("the task was replayed to check its repair")
@@ -50,7 +51,8 @@ class Repair:
         """Make this run the next dry run of a pending repair.
 
         Raises:
-            InvalidStep: The task is an `@app.task`, whose effects outside steps a dry run repeats.
+            InvalidStep: The task is an `@app.task`. It may have effects outside of steps, which a
+                dry run would repeat.
         """
         self.is_dry_run = True
         self.request = request
@@ -65,7 +67,7 @@ class Repair:
     @property
     def is_baseline_dry_run(self) -> bool:
         """Whether this is the first of the two dry runs, which replays the records as they are."""
-        return not self.request.has_chosen_failures
+        return not self.request.progress.has_chosen_failures
 
     def on_call(self, operation: DurableOperation) -> None:
         self.observed_calls.add(operation)
@@ -87,15 +89,18 @@ class Repair:
         if not self._state.has_function_ended and function_task.cancel():
             self._cancelled_function_task = function_task  # It must be uncancelled afterwards.
 
-    def without_own_cancellation(self, error: BaseException | None) -> BaseException | None:
-        """Return what the task's function has raised, or `Suspended` if the dry run cancelled it.
+    def uncancel_function(self) -> bool:
+        """Undo the `cancel()` with which a dry run has ended an async task's function, if it has.
 
-        That cancellation only ends the dry run, and must not count as a failure of the task.
+        Returns:
+            True if the dry run has cancelled the function, and nothing else has. False if the dry
+            run has not cancelled it, or if another cancellation, such as a time limit, remains.
         """
-        if self._cancelled_function_task is None:
-            return error
-        other_cancellation_count = self._cancelled_function_task.uncancel()
-        return error if other_cancellation_count else Suspended(END_OF_DRY_RUN.reason)
+        function_task = self._cancelled_function_task
+        if function_task is None:
+            return False
+        remaining_cancellation_count = function_task.uncancel()
+        return remaining_cancellation_count == 0
 
     def release(self) -> None:
         """Drop the references to the operations and asyncio tasks of a run that has ended."""

@@ -21,41 +21,56 @@ from raftq.protocol.steps import REPAIR_SIGNAL, FailedStep, StepList
 async def pending_repair(
     stored: StepList, reader: StepReader, driver: StepDriver
 ) -> RepairProgress | None:
-    """Return how far an operator's repair of these records has got, or None if none is pending."""
+    """Return how far an operator's `raftq task repair` has got, or None if no repair is pending."""
+    request = await _read_unexpired_request(stored, reader, driver)
+    if request is None:
+        return None
+    saved_progress = _load_progress(stored)
+    if saved_progress is None or saved_progress.request != request:
+        return RepairProgress(request)  # No run has worked on this request yet.
+    if not saved_progress.has_chosen_failures:
+        return None  # An earlier run has dropped the repair, by saving it without any failures.
+    return saved_progress
+
+
+async def _read_unexpired_request(
+    stored: StepList, reader: StepReader, driver: StepDriver
+) -> bytes | None:
+    """Return the value of the latest signal from `raftq task repair`, if it still applies."""
     repair_signals = [signal for signal in stored.signals if signal.name == REPAIR_SIGNAL]
     if not repair_signals:
         return None
     latest_signal = repair_signals[-1]
     request = await reader.decode_signal(driver, latest_signal)
-    first_failure = _first_replayed_failure(stored)
-    if first_failure is None or not is_request_for(request, stored):
-        return None  # There is nothing to repair, or the operator has seen other records.
+    if _first_replayed_failure(stored) is None:
+        return None  # There is no failure to repair.
+    if not is_request_for(request, stored):
+        return None  # The records have changed since the operator saw them.
     if await reader.read_last_failure_ms(driver) > latest_signal.at_ms:
         # An attempt has failed since the request, for example on an older worker that ignores it.
         # The request has expired, because the operator may have acted on that failure.
         return None
-    return _progress_unless_closed(request, stored_progress=notes.decode(first_failure.note).repair)
+    return request
 
 
-def _progress_unless_closed(
-    request: bytes, stored_progress: RepairProgress | None
-) -> RepairProgress | None:
-    """Return the progress of a request, which is empty for a new one, or None if it is closed."""
-    if stored_progress is None or stored_progress.request != request:
-        return RepairProgress(request)  # No run has worked on this request yet.
-    # A request is closed, for example after a rejection, by storing it without chosen failures.
-    return stored_progress if stored_progress.positions_to_hide else None
+def _load_progress(stored: StepList) -> RepairProgress | None:
+    """Return the progress that a dry run of a repair has saved, if any has.
+
+    It is in the note of the task's first failure, because only a failure's record can be replaced.
+    """
+    first_failure = _first_replayed_failure(stored)
+    return None if first_failure is None else notes.decode(first_failure.note).repair
 
 
 def _first_replayed_failure(stored: StepList) -> FailedStep | None:
-    """Return the first failure that a replay raises again, whose note has a repair's progress."""
+    """Return the first recorded failure that a replay raises again, if there is one."""
     return next((failure for failure in stored.failures if failure.is_replayed), None)
 
 
 class RepairRequest:
     """A pending repair, with the records that it applies to.
 
-    The first dry run chooses some failures. The second one *hides* them, which means that it
+    The baseline dry run chooses some failures. The next dry run *hides* them, which means that it
     replays the task as if their steps were still running.
 
     Args:
@@ -72,13 +87,8 @@ class RepairRequest:
         self._hidden_positions: Final = set(progress.positions_to_hide)
         self._last_position_before_repair: Final = LoadedRecords(stored, version).last_position
 
-    @property
-    def has_chosen_failures(self) -> bool:
-        """Whether the first dry run has finished, so that this run is the second."""
-        return bool(self._hidden_positions)
-
     def hidden_failures(self) -> list[FailedStep]:
-        """Return the failures that the first dry run has chosen to hide from the second."""
+        """Return the failures that this dry run replays as if their steps were still running."""
         return [failure for failure in self._stored.failures if self._is_hidden(failure)]
 
     def _is_hidden(self, failure: FailedStep) -> bool:
@@ -87,31 +97,38 @@ class RepairRequest:
     def records_with_failures_hidden(self) -> StepList:
         """Return the task's records, in which each hidden failure looks like an unfinished step."""
         failures = [
-            self._as_unfinished_step(failure) if self._is_hidden(failure) else failure
+            self._as_withdrawn(failure) if self._is_hidden(failure) else failure
             for failure in self._stored.failures
         ]
         return structs.replace(self._stored, failures=failures)
 
-    def _as_unfinished_step(self, failure: FailedStep) -> FailedStep:
-        """Return a failure in the form that the real repair stores, which no replay raises."""
+    def _as_withdrawn(self, failure: FailedStep) -> FailedStep:
+        """Return a copy of a failure that no replay raises, so that its step looks unfinished."""
         note = notes.decode(failure.note)
-        # A step that runs again can change the order of the calls between its failure and here.
+        # While the step is unfinished it may hold a semaphore, and so delay other calls. The replay
+        # must therefore accept another order of all calls that were recorded after the failure.
         note.reordered_until_position = self._last_position_before_repair
         return structs.replace(failure, is_replayed=False, note=notes.encode(note))
 
     def withdraw_chosen_failures(self) -> None:
-        """Carry out the repair, so that the steps which the first dry run has chosen run again."""
-        chosen_positions = set(self.progress.positions_to_withdraw)
-        for failure in self.hidden_failures():
-            if failure.position in chosen_positions:
-                self._outbox.withdraw(
-                    failure,
-                    has_dependents=False,  # The second dry run has shown that.
-                    repair_position=self._last_position_before_repair,
-                )
+        """Carry out the repair: withdraw the chosen failures, so that their steps run again."""
+        for failure in self._failures_to_withdraw():
+            self._outbox.withdraw(
+                failure,
+                has_dependents=False,  # The dry runs have shown that no call depends on it.
+                repair_position=self._last_position_before_repair,
+            )
 
-    def close(self) -> None:
-        """Store the request without chosen failures, so that no later retry continues it."""
+    def _failures_to_withdraw(self) -> list[FailedStep]:
+        """Return the failures whose steps the baseline dry run has chosen to run again.
+
+        They are among the hidden failures. The steps of the other hidden failures stay failed.
+        """
+        positions = set(self.progress.positions_to_withdraw)
+        return [failure for failure in self.hidden_failures() if failure.position in positions]
+
+    def drop(self) -> None:
+        """Give up the repair. A saved progress without any failures makes later runs ignore it."""
         self.save_progress(RepairProgress(self.progress.request))
 
     def save_progress(self, progress: RepairProgress) -> None:

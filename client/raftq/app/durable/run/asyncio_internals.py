@@ -31,7 +31,7 @@ def ready_handles(loop: asyncio.AbstractEventLoop) -> deque[asyncio.Handle] | No
 def newest_contexts(ready: deque[Any], after: asyncio.Handle | None) -> Iterator[Context]:
     """Yield the contexts of the ready callbacks that were queued after `after`, newest first.
 
-    A context shows which run has scheduled the callback, and therefore that this run is not idle.
+    A context shows which run has scheduled the callback. That run still has code to execute.
     """
     for handle in reversed(ready.copy()):  # Other threads may append to it.
         if handle is after:

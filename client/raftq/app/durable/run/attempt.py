@@ -24,6 +24,8 @@ from raftq.protocol.versions import Since
 
 _log: Final = logging.getLogger("raftq.app.durable.attempt")  # Log configurations may name it.
 _NAME: Final = re.compile(TASK_NAME_PATTERN)
+_UNKNOWN_ENTRY_VERSION: Final = 0
+"""It is lower than the version of every feature."""
 
 
 class LeasedRun(Protocol):
@@ -83,25 +85,21 @@ class DurableAttempt:
         """In a child process, passes the started steps that have no record to the worker."""
         self._time_limit_started_at = time.monotonic()
         self._logged_events: Final[set[str]] = set()
-        self.start_clock(LENIENT_VERSION, run._caller)  # `StepJournal.start` sets the real version.
+        self.version: int = LENIENT_VERSION
+        """The version of an `@app.durable`, or 0 for any other task. The journal sets it."""
+        self.function_thread_or_task = run._caller
+        """The id of the thread that calls a `def`, or the asyncio task of an `async def`."""
+        self._started_at = time.monotonic()
 
-    def start_clock(self, version: int, function_thread_or_task: object) -> None:
-        """Restart `elapsed_ms`, and remember how the task's function is about to be called.
-
-        Args:
-            version: The version of an `@app.durable`, or 0 for any other task.
-            function_thread_or_task: The id of the thread that calls a `def`, or the asyncio task
-                that awaits an `async def`.
-        """
-        self.version = version
-        self.function_thread_or_task = function_thread_or_task
+    def restart_clock(self) -> None:
+        """Count `elapsed_ms` from now, because the task's function is about to be called."""
         self._started_at = time.monotonic()
 
     def restart_time_limit(self) -> None:
         """Move the deadline so that the attempt has its full time limit again.
 
-        A task that is woken from a wait starts with a full limit. One whose signal had already
-        arrived continues without a suspension, and must get the same.
+        A task that is woken from a wait starts with a full time limit. If the signal had already
+        arrived, the task continues without a suspension, and must get a full time limit too.
         """
         if (deadline := self.control.deadline) is not None:
             limit_seconds = deadline - self._time_limit_started_at
@@ -110,13 +108,15 @@ class DurableAttempt:
 
     @property
     def known_entry_version(self) -> int:
-        """The version of the log's entry format that the cluster is known to support.
+        """The newest version of the Raft log's format that the cluster is known to support.
 
-        It is inferred from the newest feature that the lease reports as available.
+        A lease reports features instead of a version. `Since` has the version of each feature.
         """
         if self.nodes_store_feeds:
             return Since.FEEDS
-        return Since.STEP_FAILURES if self.nodes_store_failures else 0
+        if self.nodes_store_failures:
+            return Since.STEP_FAILURES
+        return _UNKNOWN_ENTRY_VERSION
 
     @property
     def is_strict(self) -> bool:

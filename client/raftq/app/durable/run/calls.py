@@ -42,11 +42,11 @@ class Calls:
         """By name, the waits and the types of their signals, for the deployment check."""
 
     def reserve_name(self, name: str, operation: DurableOperation | None = None) -> None:
-        """Reserve a name, or raise InvalidStep if it is in use.
+        """Reserve a name for this run, or raise InvalidStep if it is in use.
 
         Args:
-            operation: The call that uses the name, which is then open until `close`. Without one,
-                the name is only kept from other calls.
+            operation: The call that uses the name. It is added to the open operations. If it is
+                None, the name is only reserved, so that no later call can use it.
         """
         # With a unique owner, one atomic `setdefault` both checks and reserves the name.
         owner = operation or object()
@@ -92,7 +92,8 @@ class Calls:
         return name
 
     def mark_started(self, operation: DurableOperation) -> None:
-        """Mark a new operation as started, when it begins to do its work."""
+        """Mark a new operation as started, which also makes it the task's latest operation."""
+        # If the attempt fails from now on, the wait or step that returned last has not ended it.
         self.last_returned_record = None
         self.has_begun_new_operation = True
         operation.began_at = time.monotonic()
@@ -115,9 +116,9 @@ class Calls:
         return [operation for operation in list(self.open_operations) if operation.is_running]
 
     def watch_sql_step(self, operation: DurableOperation) -> None:
-        """Start to watch an async SQL step for a cancellation, until it is closed.
+        """Remember how often an async SQL step's asyncio task has been cancelled so far.
 
-        It has been cancelled once its asyncio task has more cancellation requests than it has now.
+        If that count rises before the step is closed, the step has been cancelled.
         """
         if operation.asyncio_task is not None:
             self._open_sql_steps[operation] = operation.asyncio_task.cancelling()
@@ -135,7 +136,7 @@ class Calls:
         return any(
             _was_cancelled_since_call(sql_step, cancellations_at_call)
             for sql_step, cancellations_at_call in list(self._open_sql_steps.items())
-            # It cannot wait for itself, nor for the step whose function is waiting for it.
+            # Waiting for itself, or for the step that has called it, would deadlock the operation.
             if sql_step is not operation and sql_step is not operation.enclosing_step
         )
 

@@ -15,17 +15,22 @@ class RestartAdvice:
     """Collects a task's records, so that an error can list the steps that a retry would repeat."""
 
     def __init__(self, task_id: UUID) -> None:
-        self._records: Final = StepList(task_id.bytes)
+        self._record_list: Final = StepList(task_id.bytes)
+        """A private list of the task's records, which serves only to write the advice."""
 
     def load(self, recorded: StepList) -> None:
-        """Remember the records of earlier runs."""
-        self._records.steps[:] = recorded.steps
-        self._records.failures[:] = recorded.failures
+        """Remember the records of earlier runs, so that the advice can list their steps."""
+        self._record_list.steps[:] = recorded.steps
+        self._record_list.failures[:] = recorded.failures
 
     def add(self, step: RecordedStep) -> None:
-        """Remember a step of this run, without keeping its value in memory."""
-        without_value = RecordedStep(step.name, step.kind, at_ms=0, position=step.position)
-        self._records.steps.append(without_value)
+        """Remember a step that this run has completed, so that an error's advice can list it.
+
+        The advice names the steps that `raftq task retry --from-step` would repeat.
+        """
+        # The advice needs neither the time nor the value, which may be large.
+        summary = RecordedStep(step.name, step.kind, at_ms=0, position=step.position)
+        self._record_list.steps.append(summary)
 
     def text(self, from_step: str = "") -> str:
         """Return the command that retries the task from a step, and the steps that it repeats.
@@ -33,7 +38,7 @@ class RestartAdvice:
         If the task cannot be retried from `from_step`, or that is empty, the command has the
         placeholder STEP, and the operator chooses the step.
         """
-        points = restart_points(self._records)
+        points = restart_points(self._record_list)
         possible_from_steps = points.kept.keys()
         if from_step in possible_from_steps:
             argument = shlex.quote(from_step)
@@ -44,7 +49,7 @@ class RestartAdvice:
             names = points.steps
             heading = "Successful steps that it can repeat, in order"
         return (
-            f"`raftq task retry {self._records.uuid} --from-step {argument}` {RESTART_EFFECT}. "
+            f"`raftq task retry {self._record_list.uuid} --from-step {argument}` {RESTART_EFFECT}. "
             f"{heading}: {_listed(names)}. Check them with --dry-run first"
         )
 

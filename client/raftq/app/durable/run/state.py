@@ -42,7 +42,7 @@ class RunState:
     def __init__(self, attempt: DurableAttempt, restart_advice: RestartAdvice) -> None:
         self._attempt: Final = attempt
         self._restart_advice: Final = restart_advice
-        self._pending_suspension: Stop | None = None
+        self._suspension_on_next_call: Stop | None = None
         """The suspension that a wait is trying to avoid; see `suspend_on_error_or_new_call`."""
 
         # How the run ends.
@@ -94,11 +94,12 @@ class RunState:
     # ------------------------------------------------------------ checks
 
     def raise_if_stopped(self) -> None:
-        """Raise `Suspended` if the run has stopped or failed, or the worker is ending it."""
+        """Raise `Suspended` if the task may not call another operation in this run."""
         if (stop := self.stop) is not None:
             self.stop_and_raise(stop)
-        if (suspension := self._pending_suspension) is not None:
-            # A wait is trying to continue without it, which fails if anything else is called.
+        if (suspension := self._suspension_on_next_call) is not None:
+            # A wait has put off its suspension while it asks for a signal that has already arrived.
+            # No other operation may run meanwhile, so the task is suspended after all.
             self.stop_and_raise(suspension)
         if self._attempt.is_lost_or_stopping:
             self.abandon_and_raise("the worker is stopping the attempt, or has lost its lease")
@@ -107,7 +108,7 @@ class RunState:
             raise Suspended(f"the attempt has failed: {self.fatal_error}") from None
 
     def raise_if_ending(self) -> None:
-        """Like `raise_if_stopped`, but also raise if the task's function has ended."""
+        """Raise `Suspended` if the run has stopped or failed, or the task's function has ended."""
         self.raise_if_stopped()
         if self.has_function_ended:
             raise Suspended("the task's function has already ended")
@@ -139,7 +140,7 @@ class RunState:
         if that request raises, or if the task calls another operation meanwhile.
         """
         # Every operation calls `raise_if_stopped`, which suspends the task while this is set.
-        self._pending_suspension = suspension
+        self._suspension_on_next_call = suspension
         try:
             yield
         except RaftqError:
@@ -149,7 +150,7 @@ class RunState:
             self.stop_unless_stopped(suspension)
             raise
         finally:
-            self._pending_suspension = None
+            self._suspension_on_next_call = None
 
     async def fail_attempt_on_codec_error(self, work: Awaitable[T]) -> T:
         """Return the result of encoding or decoding, or fail the attempt if a codec raises."""
@@ -180,9 +181,10 @@ class RunState:
         self.requeue_and_raise_if_nodes_too_old(nodes_too_old(feature))
 
     def requeue_and_raise_if_nodes_too_old(self, error: BaseException) -> None:
-        """Stop the run and requeue the task if `error` only means that the nodes are too old.
+        """Requeue the task and raise `Suspended` if `error` means that the nodes are too old.
 
-        An upgrade ends such an error, so it must not be recorded. Any other error is ignored.
+        The call will succeed after an upgrade of the nodes, so the error must not be recorded. For
+        any other error, this does nothing.
         """
         if stop := stop_for_upgrade(error):
             self.stop_and_raise(stop)

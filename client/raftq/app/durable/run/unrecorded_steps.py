@@ -73,13 +73,16 @@ class UnrecordedSteps:
             self._number_and_send_to_worker()
 
     def renumber_after(self, taken_position: int) -> None:
-        """Keep the worker's copy of the steps numbered after a position that is now in use.
+        """In a child process, send the started steps to the worker again, with higher positions.
 
-        If a child process is killed, the worker records the steps as it last received them. Their
-        positions must not collide with one that an outcome has taken since.
+        If the child is killed, the worker records the started steps as unfinished, at the positions
+        that the child sent last. No other record may have one of those positions.
+
+        Args:
+            taken_position: A position that another record now has.
         """
         if not self._is_in_child_process:
-            return  # There is no copy: the worker numbers the steps when it stops.
+            return  # In its own process, the worker assigns the positions only when it stops.
         with self._send_lock:
             self._last_taken_position = max(self._last_taken_position, taken_position)
             if self._steps_by_name:
