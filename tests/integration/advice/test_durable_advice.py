@@ -224,7 +224,7 @@ def test_retry_after_changing_the_rows_of_sql_steps(shop, tmp_path, monkeypatch,
     job = order.enqueue()
     with monkeypatch.context() as patch:
         patch.setattr(
-            StepRecorder, "record_value", lambda self, *_: self._state.raise_abandoned("killed")
+            StepRecorder, "record_value", lambda self, *_: self._state.abandon_and_raise("killed")
         )
         shop.testing.run_one()
     execute("UPDATE {} SET sequence = sequence + 1")

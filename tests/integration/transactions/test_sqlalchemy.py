@@ -132,7 +132,7 @@ def lose_record(monkeypatch):
 
     async def die(recorder, *_):
         monkeypatch.setattr(StepRecorder, "record_value", record_value)
-        recorder._state.raise_abandoned("the test killed the worker")
+        recorder._state.abandon_and_raise("the test killed the worker")
 
     monkeypatch.setattr(StepRecorder, "record_value", die)
 

@@ -90,7 +90,12 @@ def _add_old_names_of_digests(notes):
     notes.Note.function = property(lambda note: note.function_digest)
 
 
+def _add_position_to_buffer(feed_buffer):
+    feed_buffer.FeedBuffer.position = property(lambda buffer: buffer.last_offset)
+
+
 _ADAPTERS = {
+    "raftq.app.jobs.feed_buffer": _add_position_to_buffer,
     "raftq.app.durable.records.notes": _add_old_names_of_digests,
     "raftq.app.durable.run.state": _add_abandon,
     "raftq.app.durable.sql.transactions": _add_journal_to_transaction,

@@ -108,11 +108,11 @@ MUTATIONS = {
         deploy(AT_ONCE, replaced("patched", "escapes")),
     ),
     "a failed try does not bind older code": Mutation(
-        _returning(RepeatedWorkGuard, "check_unfinished_steps"),
+        _returning(RepeatedWorkGuard, "stop_if_unfinished_step_skipped"),
         deploy(ROLLBACK, Flag("edit"), Step("first"), replaced("patched flag", "escapes")),
     ),
     "the other branch is never tried": Mutation(
-        _returning(Patches, "start_next_trial_if_any", False),
+        _returning(Patches, "store_next_trial_if_any", False),
         deploy(ROLLBACK, Flag("edit"), Sleep("first"), replaced("patched flag")),
     ),
     "only its if reaches a marker": Mutation(
@@ -141,13 +141,15 @@ MUTATIONS = {
     ),
     "a former name is ignored": Mutation(
         _replacing(
-            renamed_steps, "recorded_names", lambda _records, _cursor, name, former: (name, former)
+            renamed_steps,
+            "resolve_step_names",
+            lambda _records, _cursor, name, former: (name, former),
         ),
         deploy(AT_ONCE, _renamed("formerly")),
     ),
     "a renamed step has a new key": Mutation(
         _replacing(
-            renamed_steps, "recorded_names", lambda _records, _cursor, name, _former: (name, "")
+            renamed_steps, "resolve_step_names", lambda _records, _cursor, name, _former: (name, "")
         ),
         deploy(AT_ONCE, _renamed("formerly", "escapes")),
     ),
@@ -176,7 +178,7 @@ MUTATIONS = {
         _returning(repeated_work, "_is_same_work", True), deploy(AT_ONCE, replaced("version"))
     ),
     "a version accepts a changed group": Mutation(
-        _returning(SpawnMatcher, "match_drafted", range(2)),
+        _returning(SpawnMatcher, "recorded_indexes_or_diverge", range(2)),
         deploy(AT_ONCE, edit("group", "version", Spawn("jobs"), Spawn("jobs", "cab"))),
     ),
     "replaced steps have no warning": Mutation(

@@ -126,7 +126,7 @@ class FaultyWorker:
         def send_sometimes(control, buffer):
             """The other entries wait for a record or the outcome, and a crash loses them."""
             control._runs[0]._feed = buffer
-            if p.mix(p.mix(self._program.seed, buffer.token, buffer.position)) % 3 == 0:
+            if p.mix(p.mix(self._program.seed, buffer.token, buffer.last_offset)) % 3 == 0:
                 send_now(control, buffer)
 
         return send_sometimes

@@ -107,22 +107,22 @@ def the_steps_of_a_skipped_handler_stay_required(original, outbox, stored, has_d
     original(outbox, stored, has_dependents=False)
 
 
-@_replacing(causes, "_predecessor_of")
+@_replacing(causes, "_cause_or_context_of")
 def a_translated_failure_does_not_count_as_escaped(_original, _error, _context):
     return None
 
 
-@_replacing(causes, "_predecessor_of")
+@_replacing(causes, "_cause_or_context_of")
 def a_failure_in_a_handler_replaces_the_first_one(_original, error, _context):
     return error.__cause__ or error.__context__
 
 
-@_replacing(verdict, "_with_consequences")
+@_replacing(verdict, "_with_resulting_failures")
 def cancellations_outlive_the_failure_that_caused_them(_original, repeated, _received):
     return list(repeated)
 
 
-@_replacing(causes, "_predecessor_of")
+@_replacing(causes, "_cause_or_context_of")
 def an_accident_in_a_handler_is_no_escape(original, error, *args):
     return None if isinstance(error, KeyError) else original(error, *args)
 
@@ -202,7 +202,7 @@ def tries_are_not_counted(_original, _outbox, _stored):
     pass
 
 
-@_replacing(StepRetries, "suspend_if_retried")
+@_replacing(StepRetries, "suspend_if_step_gets_another_try")
 async def the_last_try_is_not_final(original, retries, driver, step, *args):
     await original(retries, driver, step, *args)
     step.note.is_last_try = False
@@ -211,7 +211,7 @@ async def the_last_try_is_not_final(original, retries, driver, step, *args):
 # ---------------------------------------------------------------- children and keys
 
 
-@_replacing(spawn_digests, "pair_jobs")
+@_replacing(spawn_digests, "match_all_jobs")
 def children_are_matched_by_position(_original, planned, _recorded):
     return range(len(planned))
 
@@ -240,13 +240,13 @@ def operations_do_not_wait_until_idle(_original, _detector):
     return True
 
 
-@_replacing(Interruptions, "hold_unless_run_ends")
+@_replacing(Interruptions, "end_run_or_keep_as_failure")
 def cancelled_operations_are_not_recorded(original, interruptions, *args):
     if interruptions._attempt.is_lost_or_stopping:
         original(interruptions, *args)
 
 
-@_replacing(DeferredCancellations, "_overtakes_earlier_outcome")
+@_replacing(DeferredCancellations, "_would_change_recorded_order")
 def cancellations_are_replayed_in_the_order_of_their_timers(_original, *_args):
     return False
 
@@ -256,7 +256,7 @@ def a_late_step_is_in_time_in_a_replay(_original, _stalls, _call):
     return 0.0
 
 
-@_replacing(Stalls, "store_open_call_in_note")
+@_replacing(Stalls, "store_preceding_open_call_in_note")
 def a_delayed_call_counts_only_once_it_is_recorded(_original, _stalls, _operation):
     pass
 

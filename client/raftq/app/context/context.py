@@ -780,7 +780,7 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
     def _note_duplicate_signal(self, step: Any, task: UUID, name: str, is_certain: bool) -> None:
         journal = self._journal
         dropped_signals = DroppedSignals(journal.attempt, journal.records, journal.failures)
-        dropped_signals.log(step, task, name, is_certain)
+        dropped_signals.warn_if_dropped(step, task, name, is_certain)
 
     def _note_enqueue(self) -> None:
         if (run := self._run) is not None and (journal := run._journal) is not None:

@@ -346,7 +346,7 @@ class _DryRun:
         """
         for operation in list(self._calls.open_operations):
             if operation.loaded_record is None and not operation.note.is_nested_or_threaded:
-                self._journal.repeated_work.check_and_mark_if_inserted(operation)
+                self._journal.repeated_work.check_for_repeat_and_mark_insertion(operation)
                 if operation.note.is_inserted:
                     self._report.add("late", f"would run {operation.name!r} late")
 

@@ -61,7 +61,7 @@ class FeedBuffer:
     def __init__(self, token: int, offset: int) -> None:
         self.token: Final = token
         self.lock: Final = threading.RLock()
-        self.confirmed = offset
+        self.confirmed_offset = offset
         """The offset up to which the cluster has the entries."""
         self.entries: Final[list[BufferedEntry]] = []
         """The entries after `confirmed`. Hold `lock` to append one."""
@@ -72,10 +72,10 @@ class FeedBuffer:
         """Whether the attempt has ended. Only code that outlives it can still emit."""
 
     @property
-    def position(self) -> int:
+    def last_offset(self) -> int:
         """The offset of the newest entry."""
         with self.lock:
-            return self.confirmed + len(self.entries)
+            return self.confirmed_offset + len(self.entries)
 
     @property
     def is_writable(self) -> bool:
@@ -85,8 +85,8 @@ class FeedBuffer:
     def entries_after(self, offset: int) -> EntrySlice:
         """Return the unconfirmed entries after an offset."""
         with self.lock:
-            preceding_offset = max(offset, self.confirmed)
-            skipped_count = preceding_offset - self.confirmed
+            preceding_offset = max(offset, self.confirmed_offset)
+            skipped_count = preceding_offset - self.confirmed_offset
             return EntrySlice(preceding_offset, self.entries[skipped_count:])
 
     def merge(self, preceding_offset: int, entries: list[BufferedEntry]) -> None:
@@ -98,10 +98,10 @@ class FeedBuffer:
         with self.lock:
             if self.error is not None:
                 return  # No more entries can be written.
-            has_gap = preceding_offset > self.position
+            has_gap = preceding_offset > self.last_offset
             if has_gap:  # The child has sent the missing entries directly to the cluster.
                 self.confirm(preceding_offset)
-            known_count = self.position - preceding_offset
+            known_count = self.last_offset - preceding_offset
             new_entries = entries[known_count:]
             self.entries.extend(new_entries)
             self.size_bytes += sum(map(_get_size_bytes, new_entries))
@@ -109,7 +109,7 @@ class FeedBuffer:
     def next_batch(self) -> PendingBatch | None:
         """Return the oldest entries that fit into one batch, or None if the buffer is empty."""
         with self.lock:
-            preceding_offset = self.confirmed
+            preceding_offset = self.confirmed_offset
             entries = self.entries[: limits.FEED_BATCH_ENTRIES_MAX]
         if not entries:
             return None
@@ -121,10 +121,10 @@ class FeedBuffer:
     def confirm(self, offset: int) -> None:
         """Drop the entries up to and including an offset, because the cluster has them."""
         with self.lock:
-            if (count := offset - self.confirmed) > 0:
+            if (count := offset - self.confirmed_offset) > 0:
                 self.size_bytes -= sum(map(_get_size_bytes, self.entries[:count]))
                 del self.entries[:count]
-                self.confirmed = offset
+                self.confirmed_offset = offset
 
     def apply_reply(self, reply: SettledTask, last_offset: int) -> RaftqError | None:
         """Apply the cluster's reply to the batch that ends at `last_offset`. Return any error.
@@ -153,8 +153,8 @@ class FeedBuffer:
 
         This is idempotent, so it can be retried.
         """
-        end_offset = self.position  # Entries that are added meanwhile must not prolong the loop.
-        while self.confirmed < end_offset and (pending := self.next_batch()) is not None:
+        end_offset = self.last_offset  # Entries that are added meanwhile must not prolong the loop.
+        while self.confirmed_offset < end_offset and (pending := self.next_batch()) is not None:
             (reply,) = await client.emit([pending.batch])
             if (error := self.apply_reply(reply, pending.last_offset)) is not None:
                 raise error

@@ -73,7 +73,7 @@ class StackReports:
         """Report how long an attempt has made no progress, and log once if it hangs."""
         feed, now = held.run._feed, monotonic()
         # An attempt that reports progress or emits items is moving, even at the same place.
-        progress_key = sample.position, held.progress_reports, feed and feed.confirmed
+        progress_key = sample.position, held.progress_reports, feed and feed.confirmed_offset
         position = self._positions.get(held.token)
         if position is None or position.key != progress_key:
             position = _Position(progress_key, now)

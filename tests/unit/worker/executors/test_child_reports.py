@@ -39,7 +39,7 @@ async def test_progress_and_items_always_arrive_but_follow_ups_only_after_a_succ
             run._watch_feed.assert_called_once()
             feed, confirm = run._watch_feed.call_args.args
             assert len(feed.entries) == 3
-            confirm(feed.position)  # A late confirmation must not stop the child.
+            confirm(feed.last_offset)  # A late confirmation must not stop the child.
         assert executor.started_total == 1
 
 

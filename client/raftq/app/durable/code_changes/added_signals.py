@@ -50,7 +50,7 @@ class AddedSignals:
 
     # ------------------------------------------------------------ finding the record
 
-    def adopt_recorded_name(self, name: str, signals: Sequence[str]) -> str:
+    def adopt_recorded_name_or_diverge(self, name: str, signals: Sequence[str]) -> str:
         """Return the name under which other code has recorded an unnamed wait, or else `name`.
 
         Old code waited for "a", and recorded "signal:a". New code waits for "a" or "b", so its
@@ -202,7 +202,7 @@ class AddedSignals:
             return
         is_timeout_possible = _could_end_with_timeout(item, record)
         is_other_wait = not is_timeout_possible or _shares_no_signal(item, record)
-        if is_other_wait and self._patches.is_from_other_code(record):
+        if is_other_wait and self._patches.may_be_from_other_code(record):
             self._state.raise_or_warn_divergence(
                 f"step {record.name!r} has the timeout of another wait"
             )

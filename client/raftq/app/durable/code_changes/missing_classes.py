@@ -15,7 +15,7 @@ from typing import Final
 from raftq.app.durable.code_changes.newer_code import backoff_for_code, retry_delay_ms
 from raftq.app.durable.failures import verdict
 from raftq.app.durable.failures.contexts import ExceptionContexts
-from raftq.app.durable.failures.exceptions.unstored import StandIn
+from raftq.app.durable.failures.exceptions.unstored import SubstituteBase
 from raftq.app.durable.failures.received import Failures
 from raftq.app.durable.recording.outbox import RecordOutbox
 from raftq.app.durable.recording.recorder import StepRecorder
@@ -158,8 +158,8 @@ def _unimported_class_names(errors: Iterable[BaseException]) -> Iterator[str]:
     """Yield the class names of replayed exceptions and causes whose modules are not imported."""
     for error in _with_members_and_causes(errors):
         error_class = type(error)
-        # If a recorded class is missing, a replay raises a `StandIn` with its name and module.
-        if issubclass(error_class, StandIn) and error_class.__module__ not in sys.modules:
+        # If a recorded class is missing, a replay raises a substitute with its name and module.
+        if issubclass(error_class, SubstituteBase) and error_class.__module__ not in sys.modules:
             yield f"{error_class.__module__}.{error_class.__qualname__}"
 
 

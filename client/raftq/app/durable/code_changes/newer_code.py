@@ -100,7 +100,7 @@ class NewerCode:
         has_required_calls_left = bool(self._cursor.uncalled_required)
         if has_diverged or has_required_calls_left:
             return True
-        if self._calls.has_begun_new_operation:
+        if self._calls.has_started_new_operation:
             return False  # The run had replayed all records before it failed.
         return self._has_failed_to_decode_record(error)
 
@@ -174,7 +174,7 @@ class NewerCode:
         """
         if self._state.fatal_error is None and not self._patches.is_in_trial:
             return False
-        has_stored_next_trial = self._patches.start_next_trial_if_any()
+        has_stored_next_trial = self._patches.store_next_trial_if_any()
         if not has_stored_next_trial:
             return False
         self._state.divergence = None  # Do not report to operators what the trial may resolve.

@@ -55,7 +55,7 @@ class PatchAnswers(ABC):
         """What `run.patched` has returned in this run, by the name of the patch."""
         self.declared: dict[str, PatchStage] = {}
         """The patches that this code declares."""
-        self.undecidable_patch_name = ""
+        self.patch_with_unknown_branch = ""
         """A patch for which no replay can find out which branch older code has taken, or ""."""
 
     def _did_earlier_run_get_further(self) -> bool:

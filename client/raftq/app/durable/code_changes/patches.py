@@ -73,9 +73,9 @@ class Patches:
         return self._strategy.declared
 
     @property
-    def undecidable_patch_name(self) -> str:
+    def patch_with_unknown_branch(self) -> str:
         """A patch for which no replay can find out which branch older code has taken, or ""."""
-        return self._strategy.undecidable_patch_name
+        return self._strategy.patch_with_unknown_branch
 
     def answer(self, name: str) -> bool:
         """Return the result of `run.patched(name)`: True for the new code, False for the old."""
@@ -98,11 +98,11 @@ class Patches:
                 "does not call; call it in the task itself"
             )
 
-    def store_answers_with(self, operation: DurableOperation) -> None:
+    def add_answers_and_queue_markers(self, operation: DurableOperation) -> None:
         """Put the results of `run.patched` into an operation's note, and queue any new markers."""
         self._strategy.add_answers_and_queue_markers(operation)
 
-    def is_from_other_code(self, record: StepRecord) -> bool:
+    def may_be_from_other_code(self, record: StepRecord) -> bool:
         """Return whether a record that the replay must repeat may come from different code.
 
         That is so in three cases: the record has a higher `version=`, its stored results of
@@ -140,7 +140,7 @@ class Patches:
         strategy = self._strategy
         return isinstance(strategy, UndeclaredPatches) and strategy.is_in_trial
 
-    def start_next_trial_if_any(self) -> bool:
+    def store_next_trial_if_any(self) -> bool:
         """After a failed replay, store other results of `run.patched` for the next replay to try.
 
         Returns:

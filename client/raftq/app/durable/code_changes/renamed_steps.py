@@ -16,7 +16,7 @@ class StepNames(NamedTuple):
     """The name that the step had before `record_name`, or "" if it had no other."""
 
 
-def recorded_names(
+def resolve_step_names(
     records: LoadedRecords, cursor: ReplayCursor, name: str, former_name: str
 ) -> StepNames:
     """Return the name under which a step is recorded, and its name before any renaming.

@@ -39,7 +39,7 @@ class RepeatedWorkGuard:
         self._cursor: Final = cursor
         self._patches: Final = patches
 
-    def check_and_mark_if_inserted(self, operation: DurableOperation) -> None:
+    def check_for_repeat_and_mark_insertion(self, operation: DurableOperation) -> None:
         """Diverge if a new operation may redo what the task did before its code was changed.
 
         Also mark the operation as inserted if older code has already begun the steps after it.
@@ -49,14 +49,14 @@ class RepeatedWorkGuard:
         )
         if not has_records_to_compare:
             return  # This is the common case, in which none of the checks can find anything.
-        self.check_unfinished_steps(f"reached the new step {operation.name!r}")
+        self.stop_if_unfinished_step_skipped(f"reached the new step {operation.name!r}")
         self._diverge_if_recorded_under_other_name(operation)
         operation.note.is_inserted = self._has_older_code_begun_later_steps(operation)
         if operation.note.is_inserted:
             self._diverge_if_inserted_after_unknown_branch()
             self._cursor.inserted_step_names.append(operation.name)
 
-    def check_unfinished_steps(self, event: str) -> None:
+    def stop_if_unfinished_step_skipped(self, event: str) -> None:
         """Stop a run that has skipped a step which an earlier run began and did not finish.
 
         For example, "charge" failed, but may have charged the card, so no other step may replace
@@ -75,7 +75,7 @@ class RepeatedWorkGuard:
             event: What the task has done instead, such as "returned".
         """
         for record in self._records.unfinished_steps:
-            if not record.is_called and self._patches.is_from_other_code(record):
+            if not record.is_called and self._patches.may_be_from_other_code(record):
                 self._state.raise_or_warn_divergence(
                     f"the task {event} without calling the failed {record.name!r}"
                 )
@@ -87,7 +87,7 @@ class RepeatedWorkGuard:
         chosen branch has skipped an unfinished step, the other branch may be the one that calls it.
         """
         if self._patches.should_try_other_branch:
-            has_untried_answers = self._patches.start_next_trial_if_any()
+            has_untried_answers = self._patches.store_next_trial_if_any()
             if has_untried_answers:
                 self._state.stop_and_raise(NEXT_TRIAL)
 
@@ -162,7 +162,7 @@ class RepeatedWorkGuard:
         Older code may have taken the `else` of an `if run.patched(…)`, while this run took the
         `if`. The inserted step could then redo work that was already done in the `else`.
         """
-        patch_with_unknown_branch = self._patches.undecidable_patch_name
+        patch_with_unknown_branch = self._patches.patch_with_unknown_branch
         if patch_with_unknown_branch != "":
             self._state.raise_or_warn_divergence(
                 f"a lower version may have taken the other branch of {patch_with_unknown_branch!r}"

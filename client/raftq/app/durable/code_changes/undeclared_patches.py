@@ -147,7 +147,7 @@ class UndeclaredPatches(PatchAnswers):
         if recorded.took_new_branch and self._has_older_code_continued_after(recorded.position):
             # The older code may have run either branch, and no replay can find out which, because
             # its records are not checked. So this run diverges if it later inserts a step.
-            self.undecidable_patch_name = patch
+            self.patch_with_unknown_branch = patch
         return recorded.took_new_branch
 
     def _has_operator_moved_task_after(self, position: int) -> bool:

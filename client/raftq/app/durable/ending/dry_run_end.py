@@ -86,7 +86,7 @@ class DryRunEnd:
     def _postpone_or_drop_repair(self, error: BaseException | None) -> None:
         """After an inconclusive dry run, keep the repair pending unless the attempt fails."""
         # As in any run, this may store a stop, for example to wait for a worker with newer code.
-        self._final_stops.stop_unless_task_is_at_fault(error)
+        self._final_stops.suspend_requeue_or_cancel_if_needed(error)
         if self._state.stop is not None:
             return  # A stopped run does not fail the attempt, and the next run repeats the dry run.
         self._request.drop()

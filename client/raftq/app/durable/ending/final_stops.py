@@ -27,7 +27,7 @@ class FinalStops:
         self._missing_classes: Final = missing_classes
         self._newer_code: Final = newer_code
 
-    def stop_unless_task_is_at_fault(self, error: BaseException | None) -> Stop | None:
+    def suspend_requeue_or_cancel_if_needed(self, error: BaseException | None) -> Stop | None:
         """Suspend, requeue or cancel the task if that is better than failing its attempt.
 
         Args:

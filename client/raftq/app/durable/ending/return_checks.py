@@ -75,7 +75,7 @@ class ReturnChecks:
         # The check stores the error or the stop in the run's state, where `RunEnd` finds it. It
         # also raises in order to unwind the task's function, but that has already returned.
         with suppress(InvalidStep, Suspended):
-            self._repeated_work.check_unfinished_steps(event="returned")
+            self._repeated_work.stop_if_unfinished_step_skipped(event="returned")
 
     async def _wait_for_subtasks_to_replay(self, driver: StepDriver) -> None:
         """Let asyncio tasks that outlive the function finish their replay.

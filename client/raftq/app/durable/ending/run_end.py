@@ -112,7 +112,7 @@ class RunEnd:
             await self._return_checks.check(self._driver)
             self._return_checks.send_withheld_feed_items()
         await self._finish_open_operations(error)
-        self._final_stops.stop_unless_task_is_at_fault(error)
+        self._final_stops.suspend_requeue_or_cancel_if_needed(error)
 
     async def _finish_open_operations(self, error: BaseException | None) -> None:
         """Reject new calls, and wait until the open operations of an async task have ended.

@@ -115,7 +115,7 @@ class CauseSearch:
                 findings.step_failures += self._operations_cancelled_with(error)
             else:  # No step has raised `error`, so continue with the exception that led to it.
                 context = handled_exception(error, self._received, self._asyncio_exceptions)
-                if (cause_or_context := _predecessor_of(error, context)) is not None:
+                if (cause_or_context := _cause_or_context_of(error, context)) is not None:
                     pending += leaves(cause_or_context)
                     findings.handled_exceptions.append(context)
             if _can_occur_without_failed_step(error):
@@ -219,7 +219,9 @@ def _is_uncaught_cancellation(failure: StepFailure) -> bool:
     return failure.is_cancellation and task is not None and task.cancelled()
 
 
-def _predecessor_of(error: BaseException, context: BaseException | None) -> BaseException | None:
+def _cause_or_context_of(
+    error: BaseException, context: BaseException | None
+) -> BaseException | None:
     """Return the exception that has led to `error`: its `__cause__`, or else its `context`.
 
     Return None for an error that raftq raises from an operation, such as WaitTimeout. Suppose that

@@ -79,7 +79,7 @@ class Failures:
         """The next `sequence_number`. Unlike `received`, this also counts dropped failures."""
         self._recent_errors: Final = deque[BaseException](maxlen=_RECENT_ERRORS_MAX)
         """Kept to drop their tracebacks later. `received` lacks retried and dropped failures."""
-        self.period_by_position: Final[dict[int, tuple[float, float]]] = {}
+        self.start_and_end_by_position: Final[dict[int, tuple[float, float]]] = {}
         """By position, when the new failures of this run began and ended."""
 
     def load(self, recorded: Sequence[FailedStep]) -> None:
@@ -99,7 +99,7 @@ class Failures:
                 # A loop may poll one step until it succeeds. Let the new failure replace the step's
                 # previous failure, so that the limit does not end such a loop.
                 self._drop_latest_held_failure_if_any(operation.name)
-            stored = self.register_failure(operation, operation.position, error, note)
+            stored = self.count_and_serialize(operation, operation.position, error, note)
             failure = StepFailure(operation, error, stored, note, is_recorded=False)
             self._append_to_received(failure)  # `received` lists all failures, recorded or not.
             self._held.append(failure)
@@ -129,7 +129,7 @@ class Failures:
         if operation.asyncio_task is not None and operation.note.is_from_subtask:
             self._exception_contexts.save_exception_when_done(operation.asyncio_task)
 
-    def register_failure(
+    def count_and_serialize(
         self,
         operation: DurableOperation,
         position: int,
@@ -178,7 +178,7 @@ class Failures:
     def _remember_period_if_started(self, operation: DurableOperation, position: int) -> None:
         """Remember when a failed operation began and ended, if it has really run."""
         if operation.has_started:
-            self.period_by_position[position] = (
+            self.start_and_end_by_position[position] = (
                 operation.began_at,
                 operation.ended_at or time.monotonic(),
             )
@@ -226,7 +226,7 @@ class Failures:
         for failure in failures:
             self._held.remove(failure)
             self.received.remove(failure)
-            self.period_by_position.pop(failure.stored.position, None)
+            self.start_and_end_by_position.pop(failure.stored.position, None)
             self._stored_count -= 1
             self._stored_bytes -= _bytes_of(failure.stored)
 

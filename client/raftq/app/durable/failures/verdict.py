@@ -122,7 +122,7 @@ def decide(
             verdict.decisions.append((failure, decision))
     # If a step runs again, the failures that followed from its failure must not be replayed.
     failures_to_rerun = verdict.failures_to_rerun()
-    for failure in _with_consequences(failures_to_rerun, received):
+    for failure in _with_resulting_failures(failures_to_rerun, received):
         if failure not in failures_to_rerun:
             verdict.decisions.append((failure, Decision.RERUN_STEP_UNCONDITIONALLY))
     return verdict
@@ -182,7 +182,7 @@ def _reports_cancellation(error: BaseException) -> bool:
     return isinstance(error, asyncio.CancelledError) or is_from_timeout(error)
 
 
-def _with_consequences(
+def _with_resulting_failures(
     failures_to_rerun: Sequence[StepFailure], received: Sequence[StepFailure]
 ) -> list[StepFailure]:
     """Return the failures whose steps run again, and the failures that have followed from them.

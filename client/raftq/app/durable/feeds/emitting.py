@@ -52,7 +52,7 @@ class Emitter:
         On an event loop, which must not be blocked, raise RateLimited instead once the task has
         emitted several megabytes more than can be sent.
         """
-        writer = self._feed.writer or self._feed.open()
+        writer = self._feed.writer or self._feed.create_writer()
         is_on_event_loop = running_loop() is not None
         if is_on_event_loop:
             self._raise_if_far_ahead(writer, name)
@@ -68,7 +68,7 @@ class Emitter:
         Args:
             driver: Returns the driver for requests, which is only needed if the buffer is full.
         """
-        writer = self._feed.writer or self._feed.open()
+        writer = self._feed.writer or self._feed.create_writer()
         is_buffered = self._validate_and_buffer(writer, name, value)
         if is_buffered and _must_slow_down(writer):
             await self._wait_until_caught_up(writer, get_driver=driver)

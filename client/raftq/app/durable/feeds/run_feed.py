@@ -89,7 +89,7 @@ class RunFeed:
             first_offsets=head.notes,
         )
 
-    def open(self) -> FeedWriter:
+    def create_writer(self) -> FeedWriter:
         """Create and return the writer for a task that has never emitted."""
         self._state.require_nodes_since(Since.FEEDS, "emit")
         with _opening_lock:  # The task's threads may emit their first items together.
@@ -99,14 +99,14 @@ class RunFeed:
                 )
             return self.writer
 
-    def number_call(self, operation: DurableOperation) -> None:
+    def on_top_level_call(self, operation: DurableOperation) -> None:
         """Update the feed when the task calls a step, spawn or wait that is not nested in a step.
 
         During a replay, a recorded call shows that the items before it are repeats. After the
         replay, each call gets a number, by which a later run finds the items that followed it.
         """
         if self._has_recorded_calls_ahead:
-            self.on_replayed_call(operation)
+            self.drop_withheld_items_if_recorded(operation)
         else:
             self._assign_next_number(operation)
 
@@ -115,7 +115,7 @@ class RunFeed:
         self.last_call_number += 1
         operation.note.call_number = self.last_call_number
 
-    def on_replayed_call(self, operation: DurableOperation) -> None:
+    def drop_withheld_items_if_recorded(self, operation: DurableOperation) -> None:
         """If an earlier run has recorded this call, drop the items that were withheld before it.
 
         A replay withholds its items as likely repeats. A run sends its items before it writes any

@@ -185,7 +185,7 @@ class FeedWriter:
         A later run reads the offset, to discard the items of code that has to run again.
         """
         self._raise_if_too_many_first_items()
-        offset = self.buffer.position + 1
+        offset = self.buffer.last_offset + 1
         self.buffer.entries.append(BufferedEntry(entry, size_bytes, first_offsets={key: offset}))
         return _FirstItem(key, offset)
 

@@ -29,7 +29,9 @@ class DroppedSignals:
         self._records: Final = records
         self._failures: Final = failures
 
-    def log(self, step: DurableOperation, receiver: UUID, name: str, is_certain: bool) -> None:
+    def warn_if_dropped(
+        self, step: DurableOperation, receiver: UUID, name: str, is_certain: bool
+    ) -> None:
         """Warn that the cluster has dropped a step's signal as a duplicate, or may have.
 
         For example, a step sends "paid", fails, and sends "paid" again in its next try. The second

@@ -78,7 +78,7 @@ class SleepRaces:
         asyncio_task = asyncio.current_task()
         self._sleeps_by_asyncio_task[asyncio_task] = sleep
         try:
-            yield  # Meanwhile, `on_outcome` and `on_race_ended` collect evidence in `sleep`.
+            yield  # Meanwhile, the `on_…` methods below collect evidence in `sleep`.
         except asyncio.CancelledError, Suspended:  # The sleep is abandoned before it has ended.
             if sleep.looks_like_timeout_of_step and not self._is_run_ending_early():
                 self._warn(sleep)
@@ -114,7 +114,7 @@ class SleepRaces:
                     sleep.last_finished_step_name = operation.name
                     sleep.has_step_outlasted_sleep = time.time() > sleep.due_at
 
-    def on_race_ended(self, losers: Collection[object]) -> None:
+    def on_asyncio_wait_returned(self, losers: Collection[object]) -> None:
         """After an `asyncio.wait`, warn of each sleep that has lost to a step that took longer.
 
         For example, a step of 60 s has won against a sleep of 5 s, which the user meant as its

@@ -38,7 +38,7 @@ class Interruptions:
         self._failures: Final = failures
         self._outbox: Final = outbox
 
-    def hold_unless_run_ends(
+    def end_run_or_keep_as_failure(
         self, driver: StepDriver, operation: DurableOperation, error: BaseException
     ) -> None:
         """Prepare for the task to receive an exception that has interrupted an operation.

@@ -69,7 +69,7 @@ class Opener:
         note.is_nested_or_threaded = is_nested or is_threaded
 
         operation = self._create_operation_with_records(name, note, enclosing_step)
-        self._patches.store_answers_with(operation)
+        self._patches.add_answers_and_queue_markers(operation)
         record = operation.loaded_record
         if record is None:
             self._remember_older_code_records_ahead(operation)
@@ -127,7 +127,7 @@ class Opener:
         """Reserve an operation's name, and report its call to the feed, the turns and a dry run."""
         self._calls.reserve_name(operation.name, operation)
         if not operation.is_nested:  # The number shows a replay which `emit`s preceded the call.
-            self._feed.number_call(operation)
+            self._feed.on_top_level_call(operation)
         if driver.turns is not None:  # Only async calls take turns.
             driver.turns.on_called(operation)
         if self._repair.is_dry_run:  # `raftq task repair` compares the calls of its dry runs.
@@ -170,7 +170,9 @@ class Opener:
         self._state.raise_if_ending()
         self._calls.reserve_name(record_name)  # No other call may replay the same record.
         wait.loaded_record, _failed_tries = self._cursor.match_call(record_name)
-        self._feed.on_replayed_call(wait)  # The feed has treated the wait as a new call so far.
+        self._feed.drop_withheld_items_if_recorded(
+            wait
+        )  # The feed has treated the wait as a new call so far.
         return wait.loaded_record
 
     def may_subtask_resume_replay(self) -> bool:

@@ -105,7 +105,7 @@ class Performer:
         if operation.note.is_nested_or_threaded:
             return  # A nested or threaded call has no fixed order, so it cannot skip a record.
         self._diverge_if_records_skipped(operation)
-        self._repeated_work.check_and_mark_if_inserted(operation)
+        self._repeated_work.check_for_repeat_and_mark_insertion(operation)
 
     def _raise_if_run_stopped_or_failed(self) -> None:
         """Raise `Suspended` if the run has stopped, or if the task's function has raised.
@@ -197,7 +197,7 @@ class Performer:
 
     def _advance_cursor(self, operation: DurableOperation) -> None:
         """Move the replay's cursor past a new operation whose outcome the task now receives."""
-        self._cursor.advance_to_position(operation.position, operation.note)
+        self._cursor.mark_position_received(operation.position, operation.note)
         # Earlier runs may have recorded failed tries, which must not count for a later call.
         self._cursor.consume_records(operation.name)
 

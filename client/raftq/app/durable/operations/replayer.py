@@ -81,7 +81,7 @@ class RecordReplayer:
 
     def _advance_cursor_and_check_order(self, record: StepRecord) -> None:
         """Move the cursor past a record, and report if a later record has already returned."""
-        later_record = self._cursor.advance_and_find_overtaker(record)
+        later_record = self._cursor.advance_and_find_later_returned(record)
         if later_record is not None:
             self._report_changed_order(record, later_record)
         self._cursor.consume_records(record.name)
@@ -93,7 +93,7 @@ class RecordReplayer:
         code it is a divergence too: an `@app.durable` raises, and another task logs both warnings.
         """
         description = f"{later_record.name!r} returned before {record.name!r}"
-        has_code_changed = self._patches.is_from_other_code(record)
+        has_code_changed = self._patches.may_be_from_other_code(record)
         if has_code_changed:
             self._state.raise_or_warn_divergence(description)
         self._state.warn_of_changed_order(description)

@@ -97,7 +97,7 @@ class OperationRunner:
         except BaseException as interruption:
             if operation.resolve_interruption is not None:
                 await operation.resolve_interruption(operation)
-            self._interruptions.hold_unless_run_ends(driver, operation, interruption)
+            self._interruptions.end_run_or_keep_as_failure(driver, operation, interruption)
             raise
         finally:
             self._close(driver, operation, outcome)

@@ -106,7 +106,7 @@ class SignalWaits:
         """
         signal_list = _shortened_with_hash(self._attempt.secrets.text("|".join(signals)))
         name = self._calls.numbered_name(f"signal:{signal_list}")
-        return self._added_signals.adopt_recorded_name(name, signals)
+        return self._added_signals.adopt_recorded_name_or_diverge(name, signals)
 
     async def receive(
         self, driver: StepDriver, item: WaitItem, annotation: Any, *, is_named: bool

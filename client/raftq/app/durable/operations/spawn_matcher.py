@@ -56,7 +56,7 @@ def _match_all_flows(flows: Sequence[Flow[Any]], recorded: RecordedJobs) -> Spaw
     encoded = _encode_without_building(flows)
     if encoded is None:
         return None
-    recorded_indexes = spawn_digests.pair_jobs(encoded.jobs, recorded)
+    recorded_indexes = spawn_digests.match_all_jobs(encoded.jobs, recorded)
     if recorded_indexes is None:
         return None
     return SpawnMatch(_placeholder_jobs(encoded.result_tasks), recorded_indexes)
@@ -130,7 +130,7 @@ class SpawnMatcher:
             recorded_job_count=recorded.count,
         )
 
-    def match_drafted(
+    def recorded_indexes_or_diverge(
         self, spawn_record: RecordedStep, jobs: JobEncodings, recorded_count: int, *, is_group: bool
     ) -> Sequence[int]:
         """Return, for each of this run's jobs, the index of its ids in the spawn's record.
@@ -141,7 +141,7 @@ class SpawnMatcher:
         recorded = RecordedJobs(notes.decode(spawn_record.note))
         if not recorded.has_digests:  # There is nothing to compare, so assume the recorded order.
             return range(recorded_count)
-        recorded_indexes = spawn_digests.pair_jobs(jobs.as_enqueued, recorded)
+        recorded_indexes = spawn_digests.match_all_jobs(jobs.as_enqueued, recorded)
         if recorded_indexes is not None:  # The jobs are unchanged, apart from their order.
             return recorded_indexes
         return self._match_changed_jobs_or_diverge(spawn_record, jobs, recorded, is_group=is_group)

@@ -105,7 +105,7 @@ class Spawns:
         spawn_record = value_or_raise(await self._replay_or_enqueue(driver, name, spawn))
         recorded_ids = self._decode_ids_or_raise(spawn_record, is_group=is_group)
         # A replay may list the same jobs in another order, and each job must get its own ids.
-        recorded_indexes = self._matcher.match_drafted(
+        recorded_indexes = self._matcher.recorded_indexes_or_diverge(
             spawn_record, spawn.encodings, len(recorded_ids), is_group=is_group
         )
         ids_by_job = [recorded_ids[index] for index in recorded_indexes]

@@ -47,7 +47,7 @@ class StepRetries:
         self._recorder: Final = recorder
         self._suspender: Final = suspender
 
-    async def suspend_if_retried(
+    async def suspend_if_step_gets_another_try(
         self, driver: StepDriver, step: DurableOperation, policy: StepPolicy, error: Exception
     ) -> None:
         """If a failed step gets another try, record the failed try and suspend for the backoff.
@@ -92,7 +92,7 @@ class StepRetries:
         self._failures.drop_nested(step)  # This failure replaces those of the steps nested in it.
         note = structs.replace(step.note, is_followed_by_retry=True)
         position = self._outbox.take_position()
-        failed_try = self._failures.register_failure(step, position, error, note, error_prefix)
+        failed_try = self._failures.count_and_serialize(step, position, error, note, error_prefix)
         self._outbox.add_record(failed_try)
         # The next run must see the caught failures again, or it might not reach this step.
         await self._recorder.flush(driver, self._failures.held_before(step))

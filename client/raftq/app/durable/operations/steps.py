@@ -96,7 +96,7 @@ class Steps:
         arguments_digest = step_digests.of_arguments(args, kwargs)
 
         # Unless the step has been renamed, `record_name` is `name`, and `original_name` is "".
-        record_name, original_name = renamed_steps.recorded_names(
+        record_name, original_name = renamed_steps.resolve_step_names(
             self._records, self._cursor, name, policy.formerly
         )
         # A renamed step keeps the idempotency key of its original name.
@@ -203,7 +203,9 @@ class Steps:
         _reject_retries_if_nested_or_threaded(step, call.policy)
         value, error = await self._call_function(call, invoke, step)
         if error is not None:
-            await self._retries.suspend_if_retried(call.driver, step, call.policy, error)
+            await self._retries.suspend_if_step_gets_another_try(
+                call.driver, step, call.policy, error
+            )
             return error
         _reject_if_coroutine(call.name, value)
         recorded_step = await self._recorder.record_value(call.driver, step, encode(call, value))

@@ -275,7 +275,7 @@ def _open_waits(driver: StepDriver, operation: DurableOperation) -> list[Durable
     """
     if driver.turns is None:  # The call is blocking, so `operation` is the only candidate.
         return [] if _is_in_backoff(operation) else [operation]
-    return driver.turns.open_waits()
+    return driver.turns.open_waits_except_backoffs()
 
 
 def _is_in_backoff(operation: DurableOperation) -> bool:

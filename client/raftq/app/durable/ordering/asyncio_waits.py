@@ -47,7 +47,7 @@ class AsyncioWaits:
             self._has_just_timed_out = True
             self._state.has_asyncio_wait_timed_out = True  # This one lasts for the whole run.
         elif return_when == asyncio.FIRST_COMPLETED:
-            self._sleep_races.on_race_ended(pending)
+            self._sleep_races.on_asyncio_wait_returned(pending)
 
     def warn_if_step_ended_after_timeout(self, ended: DurableOperation) -> None:
         """Warn if a new step has ended, and an `asyncio.wait` timed out just before that.

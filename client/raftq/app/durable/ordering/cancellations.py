@@ -98,7 +98,7 @@ class DeferredCancellations:
         if record.is_cancellation:
             # The original run cancelled the operation too, so only the order can be wrong. A record
             # that is not required has no fixed order.
-            return record.is_required and self._overtakes_earlier_outcome(record, next_record)
+            return record.is_required and self._would_change_recorded_order(record, next_record)
         if self._has_earlier_run_continued_after(record):
             return True  # The replay must continue with the same value or failure.
         # During a stall, a timeout may have expired only because the replay held the outcome back.
@@ -108,7 +108,7 @@ class DeferredCancellations:
         """Return whether an earlier run received a required outcome, and then made another call."""
         return outcome.is_required and outcome.position <= self._last_position_received_earlier
 
-    def _overtakes_earlier_outcome(
+    def _would_change_recorded_order(
         self, cancellation_record: StepRecord, next_record: StepRecord | None
     ) -> bool:
         """Return whether cancelling an operation right now would change the recorded order.

@@ -107,7 +107,7 @@ class Stalls:
         if not self._state.is_ending:
             self._open_delayed_calls.pop(ended, None)
 
-    def store_open_call_in_note(self, operation: DurableOperation) -> None:
+    def store_preceding_open_call_in_note(self, operation: DurableOperation) -> None:
         """Store in a finished step's note a call that a timer or I/O triggered while the step ran.
 
         For example, while step a runs, a subtask calls step b after `asyncio.sleep(1)`. Then a

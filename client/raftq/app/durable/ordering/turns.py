@@ -208,7 +208,7 @@ class Turns:
             return
         if operation.is_new:
             # A replay must not return this outcome before a call that has preceded it in this run.
-            self._stalls.store_open_call_in_note(operation)
+            self._stalls.store_preceding_open_call_in_note(operation)
         self._return_queue.add(ticket, place=operation.order)
 
     def try_begin(self) -> bool:
@@ -303,7 +303,7 @@ class Turns:
 
     # ------------------------------------------------------------ sleeps, signal waits and joins
 
-    def open_waits(self) -> list[DurableOperation]:
+    def open_waits_except_backoffs(self) -> list[DurableOperation]:
         """Return the sleeps, signal waits and joins that can wake the task, in call order.
 
         The backoff before a step's next try is left out. If the task has caught `CancelRequested`

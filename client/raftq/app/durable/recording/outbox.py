@@ -52,7 +52,7 @@ class RecordOutbox:
     """
 
     def __init__(self, failures: Failures, *, send_started_steps: SendStartedSteps | None) -> None:
-        self._period_by_position: Final = failures.period_by_position
+        self._period_by_position: Final = failures.start_and_end_by_position
         self._free_positions = count(1)
         self._unrecorded_steps: Final = UnrecordedSteps(send_to_worker=send_started_steps)
         self._has_recorded_markers = False
@@ -72,7 +72,7 @@ class RecordOutbox:
         and which code versions have started its unfinished steps, to store none of them twice.
         """
         self._free_positions = count(records.last_position + 1)
-        self._unrecorded_steps.renumber_after(records.last_position)
+        self._unrecorded_steps.keep_provisional_positions_above(records.last_position)
         self._has_recorded_markers = bool(records.patch_markers)
         self._stored_code_versions = {
             _step_with_code_version(record.name, record.note) for record in records.unfinished_steps
@@ -83,7 +83,7 @@ class RecordOutbox:
         position = next(self._free_positions)
         # Running steps have provisional positions, at which the worker records them if it has to
         # kill this process. Those must not collide with the position that is now taken.
-        self._unrecorded_steps.renumber_after(position)
+        self._unrecorded_steps.keep_provisional_positions_above(position)
         return position
 
     # ------------------------------------------------------------ records to send
@@ -115,7 +115,7 @@ class RecordOutbox:
         self.records.append(structs.replace(stored, note=notes.encode(note)))
 
     def withdraw(
-        self, stored: FailedStep, *, has_dependents: bool, repair_position: int = 0
+        self, stored: FailedStep, *, has_dependents: bool, last_position_before_repair: int = 0
     ) -> None:
         """Make a failed step run again, by queuing a record of its failure that no replay raises.
 
@@ -125,8 +125,8 @@ class RecordOutbox:
         Args:
             has_dependents: Whether later records may come from an `except` block for the failure,
                 such as a refund. If the step now succeeds, a replay may skip those records.
-            repair_position: Only for a repair, the task's last position before the repair. A replay
-                may reorder the calls up to there, because the step now runs again.
+            last_position_before_repair: Only a repair passes this. A replay may reorder
+                the calls up to there, because the step now runs again.
         """
         call_note = notes.decode(stored.note)
         if self._must_store_code_version(stored.name, call_note):
@@ -137,7 +137,7 @@ class RecordOutbox:
         if has_dependents:
             position_after_all_records = self.take_position()
             note.last_dependent_position = position_after_all_records
-        note.reordered_until_position = repair_position
+        note.reordered_until_position = last_position_before_repair
         self.records.append(_failure_that_no_replay_raises(stored, note))
 
     def record_as_started(self, stored: FailedStep) -> None:

@@ -207,7 +207,7 @@ class StepRecorder:
         """
         if is_new:
             self._recorded_step_count += 1
-        self._restart_advice.add(step)
+        self._restart_advice.remember_completed_step(step)
 
     async def _send_step_record(
         self,
@@ -417,7 +417,7 @@ class StepRecorder:
 
     def _start_and_end_times_of_failures(self, failures: Sequence[FailedStep]) -> _TimesByPosition:
         """Return when the failed calls began and ended, by position, as far as that is known."""
-        known_times = self._failures.period_by_position
+        known_times = self._failures.start_and_end_by_position
         return {
             failure.position: start_and_end
             for failure in failures

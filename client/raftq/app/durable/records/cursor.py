@@ -108,7 +108,7 @@ class ReplayCursor:
         record.is_called = True
         self.uncalled_required.pop(record, None)
 
-    def advance_to_position(self, position: int, note: Note) -> None:
+    def mark_position_received(self, position: int, note: Note) -> None:
         """Remember the position of an outcome that the task has received, if it is the highest yet.
 
         Each `version=` of the code has its own highest position, because two versions may call the
@@ -122,13 +122,13 @@ class ReplayCursor:
         if position > highest_position:
             self._last_received_position_by_version[note.version] = position
 
-    def advance_and_find_overtaker(self, record: StepRecord) -> StepRecord | None:
+    def advance_and_find_later_returned(self, record: StepRecord) -> StepRecord | None:
         """Advance to a replayed record, and return a later record that was received before it.
 
         For example, "a" originally returned before "b", but this run has already received "b". For
         the record of "a", the result is the record of "b". It is None if the order is unchanged.
         """
-        self.advance_to_position(record.position, record.note)
+        self.mark_position_received(record.position, record.note)
         if not record.is_required:  # Only required records have to keep their order.
             return None
         furthest = self._furthest_received_required

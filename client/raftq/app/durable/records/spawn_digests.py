@@ -213,7 +213,7 @@ class _Comparison(NamedTuple):
     recorded_digests: list[bytes]
 
 
-def pair_jobs(jobs: Sequence[EncodedJob], recorded: RecordedJobs) -> Sequence[int] | None:
+def match_all_jobs(jobs: Sequence[EncodedJob], recorded: RecordedJobs) -> Sequence[int] | None:
     """Return each job's index in a spawn's record, or None if more than their order has changed.
 
     For example, the result is [1, 0] if the two jobs of a group have changed places.

@@ -116,7 +116,7 @@ class RepairRequest:
             self._outbox.withdraw(
                 failure,
                 has_dependents=False,  # The dry runs have shown that no call depends on it.
-                repair_position=self._last_position_before_repair,
+                last_position_before_repair=self._last_position_before_repair,
             )
 
     def _failures_to_withdraw(self) -> list[FailedStep]:

@@ -32,7 +32,7 @@ class Calls:
         """The open async SQL steps, each with its asyncio task's `cancelling()` at the call."""
         self._key_owners: Final[dict[str, str]] = {}
         """The name of each step, by the name from which its idempotency key is derived."""
-        self.has_begun_new_operation = False
+        self.has_started_new_operation = False
         """Whether this run has started a new operation."""
         self.open_operations: Final[dict[DurableOperation, None]] = {}
         """The operations that were called and have not returned, in the order of their calls."""
@@ -95,7 +95,7 @@ class Calls:
         """Mark a new operation as started, which also makes it the task's latest operation."""
         # If the attempt fails from now on, the wait or step that returned last has not ended it.
         self.last_returned_record = None
-        self.has_begun_new_operation = True
+        self.has_started_new_operation = True
         operation.began_at = time.monotonic()
 
     def close(self, operation: DurableOperation, outcome: Outcome | None) -> None:

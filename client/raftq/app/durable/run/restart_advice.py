@@ -23,7 +23,7 @@ class RestartAdvice:
         self._record_list.steps[:] = recorded.steps
         self._record_list.failures[:] = recorded.failures
 
-    def add(self, step: RecordedStep) -> None:
+    def remember_completed_step(self, step: RecordedStep) -> None:
         """Remember a step that this run has completed, so that an error's advice can list it.
 
         The advice names the steps that `raftq task retry --from-step` would repeat.

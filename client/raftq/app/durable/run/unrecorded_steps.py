@@ -72,7 +72,7 @@ class UnrecordedSteps:
         if was_tracked and self._is_in_child_process:
             self._number_and_send_to_worker()
 
-    def renumber_after(self, taken_position: int) -> None:
+    def keep_provisional_positions_above(self, taken_position: int) -> None:
         """In a child process, send the started steps to the worker again, with higher positions.
 
         If the child is killed, the worker records the started steps as unfinished, at the positions

@@ -12,7 +12,7 @@ from raftq.app.durable.failures.exceptions.interpreter_internals import (
     class_in_callers,
     is_being_imported,
 )
-from raftq.app.durable.failures.exceptions.unstored import StandIn
+from raftq.app.durable.failures.exceptions.unstored import SubstituteBase
 from raftq.app.errors import LimitReached
 from raftq.common.interpreter import MAIN_MODULES, importable_name
 
@@ -169,7 +169,7 @@ def _subclasses(root: type) -> Iterator[type]:
     yield root
     subclasses: list[Any] = type.__subclasses__(root)
     for kind in reversed(subclasses):
-        if not issubclass(kind, StandIn):
+        if not issubclass(kind, SubstituteBase):
             yield from _subclasses(kind)
 
 

@@ -179,7 +179,7 @@ def _value_or_raise_if_missing(value: Any) -> Any:
     _path_of(value).raise_value_missing()
 
 
-class StandIn:
+class SubstituteBase:
     """The first base of a substitute class, which a replay generates for one incomplete object."""
 
     __slots__ = ()
@@ -252,7 +252,7 @@ def create_substitute_class(
         "__qualname__": qualname,
     }
     name = qualname.rpartition(".")[2]
-    kind: type = create(metaclass, name, (StandIn, *bases), namespace)
+    kind: type = create(metaclass, name, (SubstituteBase, *bases), namespace)
     return kind
 
 
@@ -273,4 +273,4 @@ def _most_derived_metaclass(bases: list[type]) -> type:
 
 def real_class_behind(kind: type) -> type:
     """Return the class that a replay's generated class poses as. Any other class is its own."""
-    return (kind.__real_class__ or kind) if issubclass(kind, StandIn) else kind
+    return (kind.__real_class__ or kind) if issubclass(kind, SubstituteBase) else kind

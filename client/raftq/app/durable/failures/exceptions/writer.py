@@ -18,7 +18,7 @@ from raftq.app.durable.failures.exceptions.format import Opaque, Value
 from raftq.app.durable.failures.exceptions.loaded_classes import name_of
 from raftq.app.durable.failures.exceptions.unstored import (
     NotStorable,
-    StandIn,
+    SubstituteBase,
     Unstored,
     attributes_supplied_by,
     real_class_behind,
@@ -126,7 +126,7 @@ class ErrorWriter:
             self._encoded_mro_by_class[kind] = [
                 stored_format.ErrorClass(name_of(base), self._encode_class_attributes(base))
                 for base in real_class_behind(kind).__mro__
-                if base not in (object, StandIn)
+                if base not in (object, SubstituteBase)
             ]
         return self._encoded_mro_by_class[kind]
 
@@ -369,7 +369,9 @@ def _state_of(value: Any, *, read_getters: bool = True) -> dict[str, Any]:
         if is_slot or read_getters:
             with suppress(AttributeError):  # A slot may be empty.
                 state[name] = field.__get__(value)
-    if _is_subclass(kind, StandIn):  # A replay has rebuilt the object, with a generated class.
+    if _is_subclass(
+        kind, SubstituteBase
+    ):  # A replay has rebuilt the object, with a generated class.
         state.update(attributes_supplied_by(kind))
     return state
 
