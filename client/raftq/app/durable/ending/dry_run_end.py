@@ -34,7 +34,7 @@ class DryRunEnd:
         final_stops: FinalStops,
     ) -> None:
         self._repair: Final = repair
-        self._request: Final = repair.request
+        self._repair_request: Final = repair.request
         self._attempt: Final = attempt
         self._state: Final = state
         self._records: Final = records
@@ -51,7 +51,8 @@ class DryRunEnd:
         """
         if self._attempt.is_lost_or_stopping:
             self._state.abandon_and_raise("the worker has stopped the attempt")
-        if self._attempt.is_past_time_limit and self._state.stop is None:
+        has_stopped_in_time = self._state.stop is not None  # A dry run normally ends with a stop.
+        if self._attempt.is_past_time_limit and not has_stopped_in_time:
             reason = "its replay has reached the task's timeout"
             self._reject_repair(reason, should_advise_retry=False)
         elif self._is_inconclusive(error):
@@ -76,20 +77,18 @@ class DryRunEnd:
         has_unrelated_stop = self._state.stop not in (None, END_OF_DRY_RUN)
         if has_unrelated_stop:
             return True
-        if self._repair.is_baseline_dry_run:
-            # The baseline replays the unaltered records, so any run would have this fatal error.
-            return self._state.fatal_error is not None
-        # The other dry run hides the failures from the task. A fatal error, such as a divergence,
-        # then shows that the task depends on them.
-        return False
+        # While failures are hidden from the task, a fatal error shows that it depends on them. In
+        # the baseline dry run, which hides nothing, the error has nothing to do with the repair.
+        return self._repair.is_baseline_dry_run and self._state.fatal_error is not None
 
     def _postpone_or_drop_repair(self, error: BaseException | None) -> None:
-        """After an inconclusive dry run, keep the repair pending unless the attempt fails."""
-        # As in any run, this may store a stop, for example to wait for a worker with newer code.
-        self._final_stops.suspend_requeue_or_cancel_if_needed(error)
-        if self._state.stop is not None:
-            return  # A stopped run does not fail the attempt, and the next run repeats the dry run.
-        self._request.drop()
+        """After an inconclusive dry run, drop the repair unless the task's next run can repeat it.
+
+        It can if the task is only suspended or requeued, for example to wait for newer code.
+        """
+        stop = self._final_stops.suspend_requeue_or_cancel_if_needed(error)
+        if stop is None:
+            self._repair_request.drop()
 
     def _advance_repair(self, error: BaseException | None) -> None:
         """Continue or reject the repair, after one of its two dry runs has reached its end."""
@@ -98,7 +97,7 @@ class DryRunEnd:
         if self._repair.is_baseline_dry_run:
             self._finish_baseline_dry_run(error)
         else:
-            self._finish_dry_run_without_failures()
+            self._finish_dry_run_with_failures_hidden()
 
     def _finish_baseline_dry_run(self, error: BaseException | None) -> None:
         """Choose the failures to repair, save them, and requeue the task for its second dry run.
@@ -118,31 +117,31 @@ class DryRunEnd:
             self._reject_repair(reason, should_advise_retry=would_retry_begin_step)
             return
         progress = RepairProgress(
-            self._request.progress.request,
+            self._repair_request.progress.request,
             positions_to_hide=choice.positions_to_hide,
             positions_to_withdraw=choice.positions_to_withdraw,
             would_retry_begin_step=would_retry_begin_step,
             baseline_name_digests=calls.name_digests(),
         )
-        self._request.save_progress(progress)
+        self._repair_request.save_progress(progress)
         self._state.stop_unless_stopped(END_OF_DRY_RUN)  # This stop requeues the task.
 
     def _recorded_causes_of(self, error: BaseException | None) -> list[StepFailure]:
         """Return the step failures that have led to `error`, and that a retry would raise again."""
         return [] if error is None else self._escapes.verdict_of(error).failures_kept_recorded()
 
-    def _finish_dry_run_without_failures(self) -> None:
+    def _finish_dry_run_with_failures_hidden(self) -> None:
         """Let the failed steps run again, or reject the repair if the task has acted on a failure.
 
         This dry run has replayed the task as if those steps were still running. If the task has
         left out a call, such as a refund, that call depended on a failure.
         """
-        progress = self._request.progress
+        progress = self._repair_request.progress
         dependent_calls = DependentCalls(
             self._state,
             self._records,
             self._cursor,
-            hidden_failures=self._request.hidden_failures(),
+            hidden_failures=self._repair_request.hidden_failures(),
             calls=self._repair.observed_calls,
             baseline_name_digests=progress.baseline_name_digests,
         )
@@ -152,7 +151,7 @@ class DryRunEnd:
         self._state.fatal_error = None
         self._state.divergence = None
         if reason_to_reject is None:
-            self._request.withdraw_chosen_failures()
+            self._repair_request.withdraw_chosen_failures()
         else:
             self._reject_repair(
                 reason_to_reject, should_advise_retry=progress.would_retry_begin_step
@@ -174,4 +173,4 @@ class DryRunEnd:
             )
         self._state.stop = None  # The stop that ends a dry run would requeue the task instead.
         self._state.fatal_error = InvalidStep(f"{NOT_REPAIRED}: {reason}. {advice}")
-        self._request.drop()
+        self._repair_request.drop()

@@ -64,11 +64,12 @@ class Escapes:
         effect, so `run.patched` must not later choose a branch without it.
         """
         # Withdrawing a failure already records that its step has started.
-        withdrawn_names = {failure.name for failure, _ in verdict.withdrawals()}
+        withdrawn_names = {withdrawn.name for withdrawn, _ in verdict.withdrawals()}
         latest_failure_by_step = {
             failure.stored.name: failure.stored
             for failure in self._failures.held()
-            if _is_start_worth_recording(failure) and failure.stored.name not in withdrawn_names
+            if _is_started_top_level_durable_step(failure)
+            and failure.stored.name not in withdrawn_names
         }
         # The cluster limits a task's failures, so only the last few of a large group are recorded.
         for stored in list(latest_failure_by_step.values())[-_STARTED_STEPS_MAX:]:
@@ -157,8 +158,8 @@ class Escapes:
         return None
 
 
-def _is_start_worth_recording(failure: StepFailure) -> bool:
-    """Return whether a failed step may have had an effect, and every replay must reach its call."""
+def _is_started_top_level_durable_step(failure: StepFailure) -> bool:
+    """Return whether a failure is that of a started step of an `@app.durable`, outside others."""
     if failure.note.is_nested_or_threaded:
         return False  # A replay may skip a call from inside another step, or from another thread.
     return failure.note.is_strict_step and failure.operation.has_started

@@ -20,6 +20,7 @@ from raftq.app.durable.recording.recorder import StepRecorder
 from raftq.app.durable.run.attempt import DurableAttempt, LeasedRun
 from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.state import RunState
+from raftq.app.durable.run.stops import Stop
 from raftq.app.errors import Suspended
 from raftq.app.errors.groups import leaves
 from raftq.protocol.commands import SuspendItem
@@ -62,7 +63,9 @@ class RunEnd:
         self._dry_run: Final = dry_run
 
     async def end(self, error: BaseException | None) -> bool:
-        """End the run, and return whether a stop, such as a suspension, replaces its outcome.
+        """End the run. Return True to report its stop, and False to report the function's outcome.
+
+        For example, a task that sleeps is suspended, whatever its function has returned or raised.
 
         Args:
             error: What the task's function has raised, or None if it has returned.
@@ -79,8 +82,7 @@ class RunEnd:
             return False
         if stop.error is not None:  # For example, a codec has failed.
             raise stop.error
-        if isinstance(stop.suspension, SuspendItem) and self._has_swallowed_suspended(error):
-            self._warn_of_swallowed_suspension(stop.suspension.name, error)
+        self._warn_if_suspension_was_swallowed(stop, error)
         return True
 
     async def _finish_and_record(self, error: BaseException | None) -> None:
@@ -134,7 +136,7 @@ class RunEnd:
 
     async def _send_last_records(self, error: BaseException | None) -> None:
         """Send what the task's next run must know. After a success there is no next run."""
-        if self._has_lost_right_to_record():
+        if self._must_act_as_if_crashed():
             return
         if (fatal_error := self._state.fatal_error) is not None:
             self._escapes.record_step_that_raised(fatal_error)
@@ -144,15 +146,12 @@ class RunEnd:
         elif error is not None:
             await self._record_failed_attempt(error)
 
-    def _has_lost_right_to_record(self) -> bool:
-        """Return whether the lease is lost, the worker is stopping, or the run was abandoned."""
-        if self._attempt.is_lost_or_stopping:
-            return True
+    def _must_act_as_if_crashed(self) -> bool:
+        """Return whether the run must send nothing more, for example after losing its lease."""
         stop = self._state.stop
-        if stop is None or not stop.is_abandoned:
-            return False
-        # A run that was abandoned with an error, such as a codec's, still sends its outbox.
-        return stop.error is None
+        # With an error, such as a codec's, an abandoned run still has its lease, and reports that.
+        is_abandoned_without_error = stop is not None and stop.is_abandoned and stop.error is None
+        return self._attempt.is_lost_or_stopping or is_abandoned_without_error
 
     async def _record_failed_attempt(self, error: BaseException) -> None:
         """Record which steps and waits a retry repeats, after the task's function has raised."""
@@ -199,6 +198,16 @@ class RunEnd:
             # `from` keeps its cause, and leaves `error` out of the traceback.
             raise fatal_error from fatal_error.__cause__
 
+    def _warn_if_suspension_was_swallowed(self, stop: Stop, error: BaseException | None) -> None:
+        """Warn if the function caught the `Suspended` of a wait, and ended in another way."""
+        if isinstance(stop.suspension, SuspendItem) and self._has_swallowed_suspended(error):
+            self._attempt.warn(
+                "suspension_swallowed",
+                step=stop.suspension.name,
+                ended_with="a result" if error is None else type(error).__qualname__,
+                advice="let raftq.Suspended propagate; the task is suspended anyway",
+            )
+
     def _has_swallowed_suspended(self, error: BaseException | None) -> bool:
         """Return whether the function caught `Suspended`, and returned or raised something else."""
         if self._state.is_waiting_for_other_code:
@@ -207,11 +216,3 @@ class RunEnd:
             isinstance(leaf, Suspended) for leaf in leaves(error)
         )
         return self._state.was_suspended_raised_in_function and not has_propagated
-
-    def _warn_of_swallowed_suspension(self, wait_name: str, error: BaseException | None) -> None:
-        self._attempt.warn(
-            "suspension_swallowed",
-            step=wait_name,
-            ended_with="a result" if error is None else type(error).__qualname__,
-            advice="let raftq.Suspended propagate; the task is suspended anyway",
-        )

@@ -72,10 +72,9 @@ class ReplayCursor:
         return CallRecords(None, failed_tries)
 
     def mark_name_reached(self, name: str) -> None:
-        """Mark the records that a call of the step `name` accounts for, without replaying them.
+        """Mark the records as called that precede a step's outcome, so that none looks skipped.
 
-        They are the records of the step's unfinished starts, and the markers of the patches whose
-        `if` stood directly before the step. The replay has now not skipped any of them.
+        Those are its unfinished starts in earlier runs, and the patches directly before it.
         """
         self._mark_unfinished_starts_called(name)
         self._mark_patches_before_step_called(name)
@@ -192,10 +191,10 @@ class ReplayCursor:
     def is_ahead(self, record: StepRecord) -> bool:
         """Return whether this run may still call a record: it has neither called nor skipped it.
 
-        If version 1 recorded "a", "b" and "c", and this run has received only "b", then it has
-        skipped "a", and "c" is ahead.
+        If "a", "b" and "c" are recorded, and this run has received only "b", then it has skipped
+        "a", and "c" is ahead. Only the records of one `version=` are compared, because another
+        version may call the same steps in another order.
         """
-        # Another version may call its steps in another order, so its positions prove nothing.
         last_received_position = self._last_received_position_by_version.get(record.note.version, 0)
         was_skipped = record.position < last_received_position
         return not (record.is_called or was_skipped)
@@ -223,17 +222,18 @@ class ReplayCursor:
         Args:
             has_open_operations: Whether this run has called an operation that has not ended yet.
         """
-        if self.uncalled_required or self.unfinished_steps_ahead():
-            return True
-        if self.older_code_records_ahead():
-            return True
-        # Only outcomes that a replay may skip can be left, such as those of nested steps.
+        return (
+            bool(self.uncalled_required)
+            or bool(self.unfinished_steps_ahead())
+            or bool(self.older_code_records_ahead())
+            or self._has_skippable_outcome_ahead(has_open_operations=has_open_operations)
+        )
+
+    def _has_skippable_outcome_ahead(self, *, has_open_operations: bool) -> bool:
+        """Return whether a record that a replay may skip, such as a nested step's, lies ahead."""
         if has_open_operations:
-            # They may come from inside an open operation, or from the `except` block around it.
-            # Then the earlier run was at the same point as this run.
-            return False
-        skippable_outcomes_ahead = self._not_yet_reached(self._records.outcomes)
-        return len(skippable_outcomes_ahead) > 0
+            return False  # The record may come from inside that operation, and not from after it.
+        return bool(self._not_yet_reached(self._records.outcomes))
 
     def due_records(self, *, is_from_subtask: bool) -> Iterator[StepRecord]:
         """Yield the required records whose calls an `@app.durable` could be repeating right now.

@@ -95,7 +95,9 @@ class LoadedRecords:
         self.reordered_by_repairs = _reordered_by_repairs(self.outcomes, failures)
         self._index_code_changes(failures, completed)
         self.replay_version = self._version_to_replay_with(declared_version)
-        self._mark_required_records()
+        for record in self.call_records:
+            record.is_required = self._is_required(record)
+        self.from_older_code = self._outcomes_from_older_code()
 
     def _index_calls(self, failures: list[StepRecord], completed: list[StepRecord]) -> None:
         """Index the records of the task's operations, and mark those that a replay may skip."""
@@ -152,30 +154,26 @@ class LoadedRecords:
         was_run_by_changed_code = has_patches or self.newest_version() > FIRST_VERSION
         return FIRST_VERSION if was_run_by_changed_code else LENIENT_VERSION
 
-    def _mark_required_records(self) -> None:
-        """Mark the records that this code must repeat, and list the outcomes of older code."""
-        for record in self.call_records:
-            record.is_required = self._is_required(record)
-        self.from_older_code = []
-        if self.is_strict:  # An `@app.task` has no version, so no code is older.
-            self.from_older_code = list(filter(self._is_excused_by_code_change, self.outcomes))
-
     def _is_required(self, record: StepRecord) -> bool:
         """Return whether every correct replay repeats the call that made a record."""
         has_position = record.position > 0  # Workers of older releases stored none.
         must_match = self._must_match(record.position, record.note)
         return has_position and must_match and not record.may_be_skipped_by_any_code
 
-    def _is_excused_by_code_change(self, outcome: StepRecord) -> bool:
-        """Return whether this code may skip an operation that unchanged code would have to repeat.
+    def _outcomes_from_older_code(self) -> list[StepRecord]:
+        """Return the outcomes that this code may skip only because other code has recorded them.
 
-        It may if a lower `version=` recorded the outcome, or if an operator override followed it.
+        That is code with a lower `version=`, or any code before an operator override.
         """
-        if self._must_match(outcome.position, outcome.note):
-            return False  # Neither a higher version nor an override excuses this code.
-        if outcome.kind is RecordKind.PATCH_MARKER:
-            return False  # A marker records an answer of `run.patched`, and not an operation.
-        return not outcome.may_be_skipped_by_any_code
+        if not self.is_strict:
+            return []  # An `@app.task` has no version, so no code is older.
+        return [
+            outcome
+            for outcome in self.outcomes
+            if not self._must_match(outcome.position, outcome.note)
+            and outcome.kind is not RecordKind.PATCH_MARKER  # It is not an operation's outcome.
+            and not outcome.may_be_skipped_by_any_code
+        ]
 
     # ------------------------------------------------------------ queries
 
@@ -245,7 +243,7 @@ class LoadedRecords:
             for record in self.outcomes
             if record.note.call_number > 0  # For example, a nested call has no number.
             and not record.is_optional
-            and record not in self.reordered_by_repairs
+            and record not in self.reordered_by_repairs  # Another call may now be the last.
         ]
         return max(surely_repeated, key=lambda record: record.note.call_number, default=None)
 

@@ -55,7 +55,7 @@ class DependentCalls:
         cause = f"the failure of {listed_names(self._failed_step_names)}"
         if omitted_names := self._names_of_omitted_recorded_calls():
             return f"{listed_names(omitted_names)} waited for {cause}, and may have acted on it"
-        if self._has_omitted_call_of_baseline() or self._is_call_after_failure_unknown():
+        if self._has_omitted_call_of_first_dry_run() or self._is_call_after_failure_unknown():
             return f"an unrecorded step waited for {cause}, and may have acted on it"
         if self._has_taken_another_path():
             how = f" ({self._state.divergence})" if self._state.divergence else ""
@@ -72,11 +72,11 @@ class DependentCalls:
             if not record.is_called and not record.may_be_skipped_by_any_code
         ]
 
-    def _has_omitted_call_of_baseline(self) -> bool:
-        """Return whether the task makes a call with the failures that it omits without them.
+    def _has_omitted_call_of_first_dry_run(self) -> bool:
+        """Return whether hiding the failures has made the task leave out one of its calls.
 
-        Comparing the two dry runs also finds a call that has no record. For example, the task
-        called "refund", and the worker crashed before that was recorded.
+        The first dry run let the task receive the failures, and stored which names it called. That
+        includes a call without a record, such as a refund during which the worker crashed.
         """
         digests_without_failures = set(self._calls.name_digests())
         return not digests_without_failures.issuperset(self._baseline_name_digests)
@@ -90,8 +90,7 @@ class DependentCalls:
         if self._records_after_failures:
             return False
         # The dry run treats the failed step as unfinished, so that step is itself about to begin.
-        is_only_failed_step_about_to_begin = len(self._calls.names_about_to_begin) == 1
-        return is_only_failed_step_about_to_begin
+        return len(self._calls.names_about_to_begin) == 1
 
     def _has_taken_another_path(self) -> bool:
         """Return whether the dry run has skipped a record, or has not reached a failed step."""

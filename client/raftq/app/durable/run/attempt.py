@@ -98,12 +98,13 @@ class DurableAttempt:
     def restart_time_limit(self) -> None:
         """Move the deadline so that the attempt has its full time limit again.
 
-        A task that is woken from a wait starts with a full time limit. If the signal had already
-        arrived, the task continues without a suspension, and must get a full time limit too.
+        A task that is woken from a wait starts with a full time limit. A task that continues at
+        once, because the signal for its wait had already arrived, must get the same.
         """
         if (deadline := self.control.deadline) is not None:
             limit_seconds = deadline - self._time_limit_started_at
-            self.control.extend(math.ceil(10 * limit_seconds) / 10)  # Round up to 0.1 s.
+            seconds_from_now = math.ceil(10 * limit_seconds) / 10  # Errors show it, so round it.
+            self.control.extend(seconds_from_now)
         self._time_limit_started_at = time.monotonic()
 
     @property

@@ -83,18 +83,20 @@ class Calls:
         number = self._last_number_by_stem.get(stem, 1)
         name = _with_number(stem, number)
         while name in self._owner_by_name:
-            is_still_open = isinstance(self._owner_by_name.get(name), DurableOperation)
-            if is_still_open:  # Two concurrent waits might swap their numbers in a replay.
+            if self._is_open(name):  # Two concurrent waits might swap their numbers in a replay.
                 self._attempt.warn("concurrent_signal_waits", step=name, advice=_CONCURRENT_ADVICE)
             number += 1
             name = _with_number(stem, number)
         self._last_number_by_stem[stem] = number
         return name
 
+    def _is_open(self, name: str) -> bool:
+        """Return whether a name belongs to an operation that has not returned yet."""
+        return isinstance(self._owner_by_name.get(name), DurableOperation)
+
     def mark_started(self, operation: DurableOperation) -> None:
-        """Mark a new operation as started, which also makes it the task's latest operation."""
-        # If the attempt fails from now on, the wait or step that returned last has not ended it.
-        self.last_returned_record = None
+        """Store that a new operation starts to do its work now."""
+        self.last_returned_record = None  # That record is no longer the task's last operation.
         self.has_started_new_operation = True
         operation.began_at = time.monotonic()
 
