@@ -23,8 +23,7 @@ from raftq.app.errors import InvalidStep
 from raftq.app.tasks.patch_stages import PatchStage, PatchStages
 from raftq.client.arguments.error_messages import did_you_mean
 
-_NEVER_SKIPPABLE: Final = "\0"
-"""As a `skippable_at_step`, this never matches, because no step can have this name."""
+_NAME_OF_NO_STEP: Final = "\0"
 _NEXT_STAGE: Final = {PatchStage.ACTIVE: PatchStage.RETIRED, PatchStage.RETIRED: PatchStage.DROPPED}
 """Later code may omit a dropped patch, so that stage is never missing."""
 
@@ -132,15 +131,15 @@ def _was_run_by_code_without_patch_since_override(records: LoadedRecords, patch:
 
 def _records_of_code_without_patch(records: LoadedRecords, patch: str) -> list[StepRecord]:
     """Return the records that were made by code that did not declare a patch."""
-    # If "charge" is left unfinished three times, only the first record lists the declared patches.
-    # The other two must not be mistaken for records of code without the patch.
+    # A step that is left unfinished repeatedly lists the declared patches only in its first record.
+    # So if one unfinished record lists the patch, that counts for all records of the same step.
     steps_started_with_patch = {
         record.name for record in records.unfinished_steps if record.declares_patch(patch)
     }
     return [
         record
         for record in records.call_records
-        if not record.declares_patch(patch) and record.name not in steps_started_with_patch
+        if not (record.declares_patch(patch) or record.name in steps_started_with_patch)
     ]
 
 
@@ -178,15 +177,15 @@ class DeclaredPatches(PatchAnswers):
         self._require_marker_if_retired()
 
     def _preset_patches_known_to_be_true(self) -> None:
-        """Store the answer True for each patch whose new branch is certain before the run begins.
+        """Put the task on a patch's new branch without waiting for a call of `run.patched`.
 
-        Code that has retired or dropped a patch has only the new branch, and never calls
-        `run.patched` for it. So the patch's marker is also treated as replayed already.
+        That applies if this code has retired or dropped the patch, and so has deleted the `if`. It
+        also applies after a rollback, if such code ran the task earlier.
         """
         for patch, stage in self.declared.items():
             if _is_retired_or_dropped(stage) or self._took_new_branch_while_retired(patch):
                 self.answers[patch] = True
-                self._cursor.mark_patch_reached(patch)
+                self._cursor.mark_patch_reached(patch)  # The replay need not call `run.patched`.
 
     def _took_new_branch_while_retired(self, patch: str) -> bool:
         """Return whether code that had retired or dropped a patch put the task on the new branch.
@@ -236,43 +235,35 @@ class DeclaredPatches(PatchAnswers):
         recorded_branch = _recorded_branch(self._records, patch)
         if recorded_branch is not _Branch.NOT_RECORDED:
             return recorded_branch is _Branch.NEW
-        if self._has_code_from_before_patch_passed_here(patch):
-            return False  # That code had only the old branch.
-        if self._has_code_with_patch_passed_here(patch):
-            self._diverge_because_patched_call_is_new(patch)
+        # No earlier run has called `run.patched(patch)`, but one may have got past this line.
+        if _was_run_by_code_without_patch(self._records, patch):
+            if self._did_earlier_run_get_further():
+                return False  # Code from before the patch had only the old branch.
+        elif self._has_task_function_got_further_before():
+            # The earlier code declared the patch too, so the `if` has been added or moved since.
+            self._raise_divergence_for_new_patched_call(patch)
         self._patches_awaiting_marker.append(patch)
         return True
 
-    def _has_code_from_before_patch_passed_here(self, patch: str) -> bool:
-        """Return whether code without a patch has run the task, which has got past this point."""
-        return (
-            _was_run_by_code_without_patch(self._records, patch)
-            and self._did_earlier_run_get_further()
-        )
+    def _has_task_function_got_further_before(self) -> bool:
+        """Return whether the task's function itself got past the current line in an earlier run.
 
-    def _has_code_with_patch_passed_here(self, patch: str) -> bool:
-        """Return whether all earlier runs declared a patch, and one of them got past this point.
-
-        Subtasks overlap with the task's function, so their calls do not show which came first. Only
-        the calls that the function makes directly are compared.
+        Subtasks run concurrently with the function, so their calls do not show how far it has got.
         """
-        if _was_run_by_code_without_patch(self._records, patch):
-            return False
-        has_later_direct_call = any(
-            not record.note.is_from_subtask for record in self._cursor.uncalled_required
-        )
-        return has_later_direct_call and self._attempt.is_in_task_function
+        records_to_replay = self._cursor.uncalled_required
+        has_later_call = any(not record.note.is_from_subtask for record in records_to_replay)
+        return has_later_call and self._attempt.is_in_task_function
 
-    def _diverge_because_patched_call_is_new(self, patch: str) -> None:
-        """Report that this code calls `run.patched` at a point where an earlier run did not.
+    def _raise_divergence_for_new_patched_call(self, patch: str) -> None:
+        """Raise InvalidStep, because an earlier run passed this line without calling `run.patched`.
 
-        The earlier run declared the patch too, so the task can continue only on code like that
-        run's. The description of that code is stored, so that the task then waits for it.
+        Both runs list the patch in `@app.durable`, so only the earlier code can continue the task.
         """
+        # When the run ends, this description suspends the task until a worker has that code.
         self._state.needed_code_description = (
             f"code that declares patch {patch!r} without asking for it here"
         )
-        self._state.raise_or_warn_divergence(
+        self._state.raise_or_warn_divergence(  # A task with patches is strict, so this raises.
             f"an earlier run declared {patch!r}, but did not ask at this point"
         )
 
@@ -285,10 +276,10 @@ class DeclaredPatches(PatchAnswers):
         # Even a replayed operation needs the note, because its cancellation can be a new record.
         operation.note.patches = dict(self.answers) or None
         operation.note.declared_patches = self.declared
-        if operation.is_new and not operation.is_nested:  # A replay may skip a nested operation.
-            # Workers of raftq 0.3.0 ignore `declared_patches`. Only a marker that they cannot skip
-            # stops them from continuing the task with code that lacks the patch.
-            self._queue_markers_before(operation, skippable_at_step=_NEVER_SKIPPABLE)
+        if operation.is_new and not operation.is_nested:  # A replay may not reach a nested call.
+            # Every replay must match these markers. Workers of raftq 0.3.0 ignore
+            # `declared_patches`, so only a marker stops their code if it lacks the patch.
+            self._queue_markers_before(operation, optional_if_replay_calls=_NAME_OF_NO_STEP)
 
     @override
     def may_be_from_other_branch(self, record: StepRecord) -> bool:

@@ -55,11 +55,11 @@ class MissingClasses:
         self._recorder: Final = recorder
 
     def find_unimported_class_to_wait_for(self, error: BaseException | None) -> str | None:
-        """Return the name of an exception class for lack of which the task may be about to die.
+        """If the task is about to die, name a recorded exception class that this worker lacks.
 
         For example, a step raised `billing.Declined`, and this worker's code has moved that class
-        to `payments`. `billing` is not imported, so the replay raises a substitute class, which
-        `except payments.Declined` does not catch. Another worker may still have `billing.Declined`.
+        to `payments`. The replay raises a substitute class, which `except payments.Declined` does
+        not catch. The task should then be suspended until a worker with `billing` takes it.
 
         Args:
             error: What the task's function has raised, if anything.
@@ -68,14 +68,14 @@ class MissingClasses:
         if has_replayed_all_records:
             return None  # No substitute class has led the replay down another path.
         if self._outbox.has_unrecorded_steps:
-            return None  # Waiting replays the task many times, and each would repeat those steps.
-        if not self._would_die_of_divergence_or_error(error):
+            return None  # Steps have run without a record, so every further replay repeats them.
+        if not self._is_task_about_to_die(error):
             return None
         step_errors = [failure.error for failure in self._failures.received]
         return next(_unimported_class_names(step_errors), None)
 
-    def _would_die_of_divergence_or_error(self, error: BaseException | None) -> bool:
-        """Return whether an `@app.durable` has diverged, or raised an error that is not retried.
+    def _is_task_about_to_die(self, error: BaseException | None) -> bool:
+        """Return whether the task has diverged fatally, or raised an error that is not retried.
 
         Args:
             error: What the task's function has raised, if anything.
@@ -86,8 +86,8 @@ class MissingClasses:
             return True
         if error is None:
             return False
-        step_failures = self._failures.received
-        return verdict.decide(error, step_failures, self._contexts, is_strict=True).ends_task
+        step_failures, is_strict = self._failures.received, self._attempt.is_strict
+        return verdict.decide(error, step_failures, self._contexts, is_strict=is_strict).ends_task
 
     @property
     def is_already_waiting_for_class(self) -> bool:
@@ -121,27 +121,17 @@ class MissingClasses:
         if waited_seconds >= self._attempt.class_wait_seconds_max:
             return
         needed_class = CLASS_PREFIX + self._state.missing_class_name
-        self._store_wait_start(needed_class, wait_start)
+        self._state.divergence = _message_with_wait_start(needed_class, wait_start)
         self._suspend_for(needed_class, self._next_delay_ms(waited_seconds))
         if earlier_wait_start is None:  # Warn only once for each wait.
             self._warn_class_is_needed(needed_class)
 
-    def _store_wait_start(self, needed_class: str, wait_start: datetime) -> None:
-        """Put the start of the wait into the divergence message, from which later runs parse it."""
-        self._state.divergence = shortened(
-            f"{_SINCE_PREFIX}{wait_start.isoformat()}, "
-            f"a recorded exception needs the {needed_class}"
-        )
-
     def _next_delay_ms(self, waited_seconds: float) -> int:
-        """Return the delay before the next replay of a task that waits for an exception class.
-
-        The wait has a time limit, so the last delay is shortened to end 1 ms after that limit.
-        """
-        usual_delay_ms = retry_delay_ms(int(1_000 * waited_seconds))
-        seconds_left = self._attempt.class_wait_seconds_max - waited_seconds
-        # `min` comes before `int`, because the limit is infinite in a deployment check.
-        return 1 + int(min(usual_delay_ms, 1_000 * seconds_left))
+        """Return the delay before the next replay of a task that waits for an exception class."""
+        usual_delay_ms = retry_delay_ms(waited_ms=int(1_000 * waited_seconds))
+        ms_until_limit = 1_000 * (self._attempt.class_wait_seconds_max - waited_seconds)
+        delay_ms = min(usual_delay_ms, ms_until_limit)
+        return int(delay_ms) + 1  # Round up, so that the last replay comes after the time limit.
 
     def _suspend_for(self, needed_class: str, delay_ms: int) -> None:
         """Suspend the task for a delay, after which a worker that has the class may take it."""
@@ -152,6 +142,15 @@ class MissingClasses:
     def _warn_class_is_needed(self, needed_class: str) -> None:
         text = str(self._state.fatal_error or self._state.divergence)
         self._attempt.warn("newer_code_needed", needs=needed_class, error=text, advice=CLASS_ADVICE)
+
+
+def _message_with_wait_start(class_description: str, wait_start: datetime) -> str:
+    """Return the divergence message of a task that waits for a worker with an exception class.
+
+    Later runs parse `wait_start` from the stored message, to limit how long the task waits.
+    """
+    reason = f"a recorded exception needs the {class_description}"
+    return shortened(f"{_SINCE_PREFIX}{wait_start.isoformat()}, {reason}")
 
 
 def _unimported_class_names(errors: Iterable[BaseException]) -> Iterator[str]:

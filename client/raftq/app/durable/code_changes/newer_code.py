@@ -78,7 +78,7 @@ class NewerCode:
         self._recorder: Final = recorder
 
     def stop_if_replay_failed(self, error: BaseException | None) -> None:
-        """If the replay has failed, suspend the task for newer code, or try another branch.
+        """If the replay has failed, let the task try other branches or wait for newer code.
 
         If neither can help, the run is not stopped, and fails as usual.
 
@@ -88,10 +88,10 @@ class NewerCode:
         cause = self._state.fatal_error or error
         if cause is None or not self._has_failed_in_replay(cause):
             return
-        if needed_code := self._state.needed_code_description or self._describe_needed_code():
+        if needed_code := self._describe_needed_code():
             self._try_other_branch_or_suspend(needed_code, cause)
         else:
-            # No code is missing, but `run.patched` may have chosen the wrong branch.
+            # There is no code to wait for, so only another result of `run.patched` can help.
             self._requeue_if_other_branch_is_untried()
 
     def _has_failed_in_replay(self, error: BaseException) -> bool:
@@ -118,6 +118,8 @@ class NewerCode:
 
     def _describe_needed_code(self) -> str | None:
         """Describe the version, patch or signal that the records have and this code lacks."""
+        if self._state.needed_code_description:
+            return self._state.needed_code_description  # A check of the declared patches set this.
         if (version := self._records.newest_version()) > self._attempt.version:
             return f"version {version}"
         if patch_description := self._describe_newest_missing_patch():
@@ -127,37 +129,30 @@ class NewerCode:
         return None
 
     def _describe_newest_missing_patch(self) -> str | None:
-        """Describe the newest patch for which only an earlier run has called `run.patched`."""
+        """After a failed replay, describe the code that has a patch which this run has missed.
+
+        A patch is missed if a record has a result of `run.patched` for it, and this run has none.
+        """
+        has_task_raised_own_error = self._state.fatal_error is None
         for record in reversed(self._records.call_records):
-            if self._did_task_raise_before_reaching(record):
+            if has_task_raised_own_error and not self._is_called_or_next_required(record):
                 continue  # This code may call `run.patched` after the line that raised.
             is_from_older_code = not self._records.must_match(record.stored)
             if is_from_older_code:
                 continue  # This code need not have the patches of older code.
-            if description := self._describe_missing_patch_of(record):
-                return description
+            for patch, answer in reversed(answers_except_dropped_patches(record).items()):
+                if patch not in self._patches.answers:
+                    return self._describe_code_with_branch(patch, is_new_branch=answer)
         return None
 
-    def _did_task_raise_before_reaching(self, record: StepRecord) -> bool:
-        """Return whether a failed replay ended with the task's own exception before a record."""
-        has_raftq_ended_run = self._state.fatal_error is not None
-        if has_raftq_ended_run or record.is_called:
-            return False
-        # The next required record counts as reached: the run has repeated every call before it.
-        next_required_record = next(iter(self._cursor.uncalled_required), None)
-        return record is not next_required_record
+    def _is_called_or_next_required(self, record: StepRecord) -> bool:
+        """Return whether the replay has repeated a record's call, or must repeat that call next."""
+        return record.is_called or record is next(iter(self._cursor.uncalled_required), None)
 
-    def _describe_missing_patch_of(self, record: StepRecord) -> str | None:
-        """Describe a record's last patch for which this run has not called `run.patched`."""
-        for patch, took_new_branch in reversed(answers_except_dropped_patches(record).items()):
-            if patch not in self._patches.answers:
-                if took_new_branch:
-                    return self._describe_code_with_new_branch(patch)
-                return f"the old branch of patch {patch!r}"
-        return None
-
-    def _describe_code_with_new_branch(self, patch: str) -> str:
-        """Describe, for operators, the code that can continue a task on a patch's new branch."""
+    def _describe_code_with_branch(self, patch: str, *, is_new_branch: bool) -> str:
+        """Describe, for operators, the code that can continue a task on one branch of a patch."""
+        if not is_new_branch:
+            return f"the old branch of patch {patch!r}"
         if patch in self._patches.declared:
             # This code has the patch, but has not reached its `if run.patched(…)`. The task needs
             # code that does, or code that has retired the patch and so has no `if`.
@@ -221,14 +216,14 @@ class NewerCode:
     def _new_wait_for(self, needed_code: str) -> WaitItem:
         """Return the wait with which to suspend a task that needs newer code.
 
-        That is a backoff, after which any worker tries again, unless an operator has asked that
-        older code continue the task.
+        That is usually a backoff, after which any worker tries again. If an operator has sent the
+        signal that lets older code continue, it is a wait that receives and records that signal.
         """
-        position = self._outbox.take_position()
+        position = self._outbox.take_position()  # A backoff leaves this position unused.
         last_record_at_ms = max(record.stored.at_ms for record in self._records.call_records)
         # An override from before the last record is obsolete: newer code has continued since.
         if self._has_override_signal_since(last_record_at_ms):
-            return self._wait_that_records_override(position)
+            return self._new_wait_for_override_signal(position)
         waited_ms = int(time.time() * 1_000) - last_record_at_ms
         return backoff_for_code(self._attempt.token, needed_code, retry_delay_ms(waited_ms))
 
@@ -237,10 +232,11 @@ class NewerCode:
         arrivals_at_ms = self._records.signal_arrivals([RELEASE_SIGNAL])
         return any(at_ms >= since_ms for at_ms in arrivals_at_ms)
 
-    def _wait_that_records_override(self, position: int) -> WaitItem:
-        """Return a wait for the signal of an operator override, which has already arrived.
+    def _new_wait_for_override_signal(self, position: int) -> WaitItem:
+        """Return a wait for the signal with which an operator has let older code continue the task.
 
-        The wait ends at once, and its record turns off the replay's checks of all earlier records.
+        The signal has arrived, so the cluster ends the wait at once, and records it with its note.
+        Later replays find the note, and do not check any earlier record.
         """
         return WaitItem(
             self._attempt.token,

@@ -64,7 +64,9 @@ class PatchAnswers(ABC):
             has_open_operations=bool(self._calls.open_operations)
         )
 
-    def _queue_markers_before(self, operation: DurableOperation, *, skippable_at_step: str) -> None:
+    def _queue_markers_before(
+        self, operation: DurableOperation, *, optional_if_replay_calls: str
+    ) -> None:
         """Queue a marker for each patch whose new branch this run has just taken.
 
         A marker is the record that `run.patched` has returned True. A replay must repeat that
@@ -72,12 +74,11 @@ class PatchAnswers(ABC):
 
         Args:
             operation: The new operation before which the markers are sent.
-            skippable_at_step: The name of a step. A replay that calls this step does not diverge
-                for lack of the `run.patched` call, so later code can delete the `if`.
+            optional_if_replay_calls: A replay that calls this step need not call `run.patched`.
         """
         while self._patches_awaiting_marker:
             marker_name = PATCH_PREFIX + self._patches_awaiting_marker.pop(0)
-            self._outbox.add_marker(marker_name, operation, skippable_at_step)
+            self._outbox.add_marker(marker_name, operation, optional_if_replay_calls)
 
     @abstractmethod
     def answer(self, patch: str) -> bool:
@@ -85,7 +86,7 @@ class PatchAnswers(ABC):
 
     @abstractmethod
     def may_be_from_other_branch(self, record: StepRecord) -> bool:
-        """Return whether a record may come from another branch, although no answer shows that."""
+        """Return whether code without a patch's `if` may have made a record in another branch."""
 
     @abstractmethod
     def add_answers_and_queue_markers(self, operation: DurableOperation) -> None:

@@ -27,6 +27,8 @@ NEXT_TRIAL: Final = Stop("the task is replayed with the other branch of a patch"
 class Patches:
     """Implements `run.patched` for one run, with a strategy for declared or undeclared patches."""
 
+    _strategy: PatchAnswers
+
     def __init__(
         self,
         attempt: DurableAttempt,
@@ -45,8 +47,8 @@ class Patches:
         self.reset()
 
     def reset(self) -> None:
-        """Discard all results of `run.patched`, and treat the task as declaring no patches."""
-        self._strategy: PatchAnswers = UndeclaredPatches(
+        """Start over with the strategy that applies until `use_declared_patches` is called."""
+        self._strategy = UndeclaredPatches(
             self._attempt, self._calls, self._records, self._cursor, self._outbox
         )
 
@@ -103,17 +105,14 @@ class Patches:
         self._strategy.add_answers_and_queue_markers(operation)
 
     def may_be_from_other_code(self, record: StepRecord) -> bool:
-        """Return whether a record that the replay must repeat may come from different code.
-
-        That is so in three cases: the record has a higher `version=`, its stored results of
-        `run.patched` differ from this run's, or it may come from the other side of an
-        `if run.patched(…)` without showing that.
-        """
-        return record.is_required and (
-            record.note.version > self._attempt.version
-            or self._has_conflicting_stored_answer(record)
-            or self._strategy.may_be_from_other_branch(record)
-        )
+        """Return whether a required record may come from a higher version or another branch."""
+        if not record.is_required:
+            return False
+        is_from_higher_version = record.note.version > self._attempt.version
+        if is_from_higher_version or self._has_conflicting_stored_answer(record):
+            return True
+        # Code without the `if run.patched(…)` runs a branch too, but stores no result to compare.
+        return self._strategy.may_be_from_other_branch(record)
 
     def _has_conflicting_stored_answer(self, record: StepRecord) -> bool:
         """Return whether a record stores a result of `run.patched` that this run does not share.

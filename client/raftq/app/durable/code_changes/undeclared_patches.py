@@ -120,71 +120,62 @@ class UndeclaredPatches(PatchAnswers):
         return self._choose_branch_from_recorded_answer(patch, recorded)
 
     def _choose_branch_without_recorded_answer(self, patch: str) -> bool:
-        """Return the result of a `run.patched(patch)` call that no earlier run has recorded.
-
-        If an earlier run got past this point, its code lacked the `if`, and probably had only the
-        old branch. Otherwise, the task takes the new branch, and records that in a marker.
-        """
-        if self._must_guess_branch(last_answer_position=0):
-            if unfinished_steps := self._cursor.unfinished_steps_ahead():
-                # The guess is wrong if its branch calls none of these steps again.
-                self._unfinished_steps_per_guess.append(unfinished_steps)
-            return self._guess_branch(patch, likely_answer=False)
+        """Return the result of a `run.patched(patch)` call that no earlier run has recorded."""
+        if self._has_verifiable_calls_ahead():
+            # Code without the `if` got past this line. That code probably predates the patch, but
+            # may have deleted the `if` and kept the new branch. The replay will test the guess.
+            return self._guess_old_branch(patch)
         if self._did_earlier_run_get_further():
-            return False
+            return False  # No replay can test a guess, so assume that the code predates the patch.
+        # This is the first run to get here. It takes the new branch, and records that in a marker.
         self._patches_awaiting_marker.append(patch)
         return True
+
+    def _guess_old_branch(self, patch: str) -> bool:
+        """Guess that `run.patched(patch)` is False, and remember which steps can confirm that."""
+        if unfinished_steps := self._cursor.unfinished_steps_ahead():
+            # An earlier run started these steps, so the right branch calls at least one of them.
+            self._unfinished_steps_per_guess.append(unfinished_steps)
+        return self._guess_branch(patch, likely_answer=False)
 
     def _choose_branch_from_recorded_answer(self, patch: str, recorded: RecordedAnswer) -> bool:
         """Return the result of a `run.patched(patch)` call that an earlier run has recorded.
 
-        That is the recorded result, unless code without the patch has continued the task since.
+        That is the recorded result, unless code without the `if` has continued the task since.
+        `recorded` is the last record with the result, so any later record comes from such code.
         """
-        if self._has_operator_moved_task_after(recorded.position):
-            return False  # The task has moved to older code, which has only the old branch.
-        if self._must_guess_branch(last_answer_position=recorded.position):
+        if recorded.position < self._records.override_position < self._last_outcome_position:
+            # An operator has since let older code continue, and that code ran the old branch.
+            return False
+        if self._has_verifiable_calls_ahead(after_position=recorded.position):
+            # Code without the `if` may have either branch. The replay will test the guess.
             return self._guess_branch(patch, likely_answer=recorded.took_new_branch)
-        if recorded.took_new_branch and self._has_older_code_continued_after(recorded.position):
-            # The older code may have run either branch, and no replay can find out which, because
-            # its records are not checked. So this run diverges if it later inserts a step.
+        if recorded.took_new_branch and self._has_older_code_call_ahead(recorded.position):
+            # A replay does not check the calls of a lower `version=`, so it cannot test a guess.
+            # `RepeatedWorkGuard` therefore rejects any step that this run would insert among them.
             self.patch_with_unknown_branch = patch
         return recorded.took_new_branch
 
-    def _has_operator_moved_task_after(self, position: int) -> bool:
-        """Return whether an operator override follows a position, and older code has used it."""
-        override_position = self._records.override_position
-        is_override_after_position = override_position > position
-        has_outcome_after_override = self._last_outcome_position > override_position
-        return is_override_after_position and has_outcome_after_override
+    def _has_older_code_call_ahead(self, after_position: int) -> bool:
+        """Return whether this run has yet to reach a call that older code made after a position.
 
-    def _has_older_code_continued_after(self, position: int) -> bool:
-        """Return whether older code has made a call after a position that is yet to be replayed.
-
-        The calls of subtasks do not count. Subtasks overlap with the task's function, so their
-        records do not show how far the function has got.
+        Subtasks run concurrently with the task's function, so their calls do not count.
         """
         return any(
-            record.position > position and not record.note.is_from_subtask
+            record.position > after_position and not record.note.is_from_subtask
             for record in self._cursor.older_code_records_ahead()
         )
 
-    def _must_guess_branch(self, *, last_answer_position: int) -> bool:
-        """Return whether only a replay can show which branch of a patch the task has taken.
-
-        Code that calls `run.patched` stores the answer in every later record. A record after the
-        last answer therefore comes from code without the `if`. That code is either from before the
-        patch and has the old branch, or has deleted the `if` and has the new branch.
+    def _has_verifiable_calls_ahead(self, *, after_position: int = 0) -> bool:
+        """Return whether recorded calls lie ahead, which a replay on the wrong branch would miss.
 
         Args:
-            last_answer_position: The position of the last record with the patch's answer, or 0.
+            after_position: Only the records after this position count. By default, all do.
         """
         if self._cursor.older_code_records_ahead():
-            return False  # A replay does not check those records, so a wrong guess goes unnoticed.
-        records_to_replay = (
-            *self._cursor.uncalled_required,
-            *self._cursor.unfinished_steps_ahead(),
-        )
-        return any(record.position > last_answer_position for record in records_to_replay)
+            return False  # Any branch may skip the calls of a lower `version=`.
+        calls_to_repeat = (*self._cursor.uncalled_required, *self._cursor.unfinished_steps_ahead())
+        return any(record.position > after_position for record in calls_to_repeat)
 
     def _guess_branch(self, patch: str, *, likely_answer: bool) -> bool:
         """Remember that the result of `run.patched(patch)` is only a guess, and return the guess.
@@ -202,11 +193,11 @@ class UndeclaredPatches(PatchAnswers):
         """
         if not self.answers:
             return  # The task has not called `run.patched`.
-        if operation.is_new and not operation.is_nested:  # A replay may skip a nested operation.
+        if operation.is_new and not operation.is_nested:  # A replay may not reach a nested call.
             operation.note.patches = dict(self.answers)
             # Later code may delete the `if` and keep the new branch. That code calls this operation
-            # without calling `run.patched` first, so its replay must be able to skip the markers.
-            self._queue_markers_before(operation, skippable_at_step=operation.name)
+            # without calling `run.patched` first, which must not count as a divergence.
+            self._queue_markers_before(operation, optional_if_replay_calls=operation.name)
 
     # ------------------------------------------------------------ trials
 
@@ -239,49 +230,39 @@ class UndeclaredPatches(PatchAnswers):
         Returns:
             Whether there was anything left to try.
         """
-        if self._is_last_trial:  # Every combination of results has now failed.
-            self._clear_trial()
+        if self._is_last_trial:
+            # Every combination has failed. End the search, so that newer code can start its own.
+            self._store_trial(flipped_answers=None)
             return False
         if not self._has_guessed:
             return False  # The records have determined every result, so none can be changed.
-        self._store_trial(_Trial(self._next_flipped_answers(), self._last_outcome_position))
+        self._store_trial(self._next_flipped_answers())
         return True
 
     def _next_flipped_answers(self) -> dict[str, bool]:
         """Return the guessed results of `run.patched` that the next replay flips to the opposite.
 
-        Successive replays try every combination. If the patches "a" and "b" were both guessed to be
-        False, the results are {"b": True}, {"a": True}, {"a": True, "b": True}, and finally {}.
+        Successive replays try every combination by counting in binary, with one digit per guess.
+        If "a" and "b" were both guessed to be False, the results are {"b": True}, {"a": True},
+        {"a": True, "b": True}, and finally {}.
         """
-        flippable_patches = self._guessed_patches[-_FLIPPED_GUESSES_MAX:]
-        unflipped = [patch for patch in flippable_patches if patch not in self._flipped_answers]
-        if not unflipped:
-            return {}
-        # Flip the last unflipped patch. Earlier patches keep their flips, and later ones lose them.
-        patch_to_flip = unflipped[-1]
-        earlier_patches = self._guessed_patches[: self._guessed_patches.index(patch_to_flip)]
-        kept_flips = {
-            patch: self._flipped_answers[patch]
-            for patch in earlier_patches
-            if patch in self._flipped_answers
-        }
-        return kept_flips | {patch_to_flip: not self.answers[patch_to_flip]}
+        current = self._flipped_answers
+        next_flips = {patch: current[patch] for patch in self._guessed_patches if patch in current}
+        for patch in reversed(self._guessed_patches[-_FLIPPED_GUESSES_MAX:]):
+            if patch not in current:  # This digit goes from 0 to 1.
+                return next_flips | {patch: not self.answers[patch]}
+            next_flips.pop(patch, None)  # This digit goes from 1 to 0, and carries to the next.
+        return {}
 
-    def _clear_trial(self) -> None:
-        """Remove the stored results of `run.patched`, so that newer code can try all of them."""
-        self._store_trial(
-            _Trial(flipped_answers=None, last_outcome_position=self._last_outcome_position)
-        )
-
-    def _store_trial(self, trial: _Trial) -> None:
-        """Queue a record with the results of `run.patched` that the next replay should try.
+    def _store_trial(self, flipped_answers: dict[str, bool] | None) -> None:
+        """Queue a record with the results of `run.patched` for the next replay to try, if any.
 
         The record replaces that of the previous trial. The cluster lets only a failure be replaced,
         so the record is a `FailedStep`, with `is_replayed=False` so that no replay raises it.
         """
         previous_record = self._records.patch_trial
         position = previous_record.position if previous_record else self._outbox.take_position()
-        note = notes.encode(trial.to_note())
+        note = notes.encode(_Trial(flipped_answers, self._last_outcome_position).to_note())
         self._outbox.add_record(
             FailedStep(_TRIAL_RECORD_NAME, position, _TRIAL_TEXT, is_replayed=False, note=note)
         )

@@ -28,7 +28,7 @@ class FinalStops:
         self._newer_code: Final = newer_code
 
     def suspend_requeue_or_cancel_if_needed(self, error: BaseException | None) -> Stop | None:
-        """Suspend, requeue or cancel the task if that is better than failing its attempt.
+        """Store a stop, without raising, if the task should not simply fail its attempt.
 
         Args:
             error: What the task's function has raised, or None if it has returned.
@@ -36,25 +36,23 @@ class FinalStops:
         Returns:
             The run's stop, which may be an earlier one. With None, the run returns or fails.
         """
-        self._stop_if_other_code_may_help(error)
+        is_stopped_or_interrupted = self._state.stop is not None or is_interrupt(error)
+        if not is_stopped_or_interrupted and self._attempt.is_strict:
+            self._suspend_or_requeue_if_replay_failed(error)
         self._stop_if_cancelled_or_nodes_too_old(error)
         return self._state.stop
 
-    def _stop_if_other_code_may_help(self, error: BaseException | None) -> None:
-        """Suspend or requeue an `@app.durable` whose replay has failed, so other code can try.
+    def _suspend_or_requeue_if_replay_failed(self, error: BaseException | None) -> None:
+        """Give an `@app.durable` whose replay has failed a chance to replay with other code.
 
-        That code is a newer version, the other branch of a patch, or else code that has the class
-        of a recorded exception.
+        The task first tries the other branches of its patches, or waits for newer code. If neither
+        applies, the task waits for a worker that has a missing class of a recorded exception.
 
         Args:
-            error: What the task's function has raised. Even with None the replay may have failed,
-                because the function can catch the error of a divergence.
+            error: What the task's function has raised, or None if it has returned.
         """
-        is_stopped_or_interrupted = self._state.stop is not None or is_interrupt(error)
-        if is_stopped_or_interrupted or not self._attempt.is_strict:
-            return
         self._store_missing_class_name_if_any(error)
-        # A task waits for a class only after newer code and other branches have been ruled out.
+        # If the task is already waiting for a class, an earlier run has ruled out the alternatives.
         if not self._missing_classes.is_already_waiting_for_class:
             self._newer_code.stop_if_replay_failed(error)
         if self._state.stop is None:
