@@ -1,8 +1,8 @@
 """Matches the recorded calls of child tasks whose functions have moved to another module.
 
-The digests of jobs as written cover each task's *full name*, such as "shop.tasks.ship", and
-released workers depend on that. A task has moved if its recorded full name no longer exists and it
-is the only task with the short name, which is also how a worker finds it for a waiting call.
+`Note.child_calls` covers each task's *full name*, such as "shop.tasks.ship", and released workers
+depend on that. A task has moved if its recorded full name no longer exists and it is the only task
+with the short name, which is also how a worker finds it for a waiting call.
 """
 
 import sys
@@ -20,9 +20,10 @@ _NAMES_BYTES_MAX: Final = 1_000
 """The digests of the largest group leave 4 kB of a note free."""
 
 
-def full_names(jobs_as_written: Sequence[EncodedJob]) -> list[str] | None:
-    """Return the full names of a spawn's tasks, or None if they would not fit into its note."""
-    names = sorted(set(spawn_digests.task_names(chain(*jobs_as_written))))
+def full_names(jobs: Sequence[EncodedJob]) -> list[str] | None:
+    """Return the distinct names of a spawn's tasks, or None if they would not fit into its note."""
+    encoded_calls = chain.from_iterable(jobs)  # A job has one call for each task in its workflow.
+    names = sorted(set(spawn_digests.task_names(encoded_calls)))
     return names if len(" ".join(names).encode()) <= _NAMES_BYTES_MAX else None
 
 
@@ -32,24 +33,26 @@ def with_former_modules(
     """Return a replayed spawn's jobs, with each moved task under the module that was recorded.
 
     An earlier run spawned "shop.ship", which has since moved to "mail.ship". The recorded digests
-    cover the former name, so the job can match only under that name. Of the two encodings of the
-    jobs, only `as_written` contains modules.
+    cover the former name, so the job can match only under that name.
     """
-    if not recorded.has_digests_as_written:
-        return jobs  # An older worker has made the record, and its digests cover no modules.
+    # Only the jobs and digests without task defaults have modules. The others have just "ship".
+    if not recorded.has_digests_without_task_defaults:
+        return jobs  # An older worker has made the record.
     search = _MoveSearch(app_tasks, _short_names_by_full_name(jobs))
     renamings = search.possible_renamings(recorded.full_task_names)
     if len(renamings) == 0:
         return jobs
-    renamed_jobs = spawn_digests.with_recorded_names(jobs.as_written, renamings, recorded)
-    return jobs._replace(as_written=renamed_jobs)
+    renamed_jobs = spawn_digests.with_recorded_names(
+        jobs.without_task_defaults, renamings, recorded
+    )
+    return jobs._replace(without_task_defaults=renamed_jobs)
 
 
 def _short_names_by_full_name(jobs: JobEncodings) -> dict[str, str]:
     """Return the two names of each task in a spawn's jobs, such as {"mail.ship": "ship"}."""
-    # Both encodings list the same tasks in the same order, but only `as_written` has the modules.
-    names_with_modules = spawn_digests.task_names(chain(*jobs.as_written))
-    short_names = spawn_digests.task_names(chain(*jobs.as_enqueued))
+    # Both encodings list the same tasks in the same order, but only the first has the modules.
+    names_with_modules = spawn_digests.task_names(chain(*jobs.without_task_defaults))
+    short_names = spawn_digests.task_names(chain(*jobs.with_task_defaults))
     return dict(zip(names_with_modules, short_names, strict=True))
 
 

@@ -6,27 +6,11 @@ from itertools import product
 from typing import TypeVar
 
 from raftq.app.durable.records import spawn_digests
-from raftq.app.durable.records.spawn_digests import EncodedJob, RecordedJobs, TaskName
+from raftq.app.durable.records.spawn_digests import JobEncodings, RecordedJobs, TaskName
 from raftq.app.errors import InvalidArguments
 from raftq.app.tasks.keys import unaligned_keys
 
 T = TypeVar("T")
-
-
-def match_with_current_or_old_keys(match: Callable[[], T | None]) -> T | None:
-    """Call `match` with today's task keys and, if it finds nothing, with those of raftq 0.3.0.
-
-    A spawn's digests cover the keys, such as unique keys, that its children compute from their
-    arguments. Inside `unaligned_keys()`, a key function receives its arguments as in 0.3.0, which
-    can give a task in a chain a different key.
-
-    Args:
-        match: Computes the children's keys, and compares the spawn with its record.
-    """
-    if (result := match()) is not None:
-        return result
-    with unaligned_keys():
-        return match()
 
 
 def build_with_best_matching_keys(
@@ -57,7 +41,7 @@ def build_with_best_matching_keys(
 
 
 def may_differ_only_in_task_defaults(
-    recorded: RecordedJobs, jobs: Sequence[EncodedJob], matches: dict[int, int]
+    recorded: RecordedJobs, jobs: JobEncodings, matches: dict[int, int]
 ) -> bool:
     """Return whether a task's new default, such as its queue, can explain a spawn's unmatched jobs.
 
@@ -68,15 +52,17 @@ def may_differ_only_in_task_defaults(
     Args:
         matches: Maps the index of each job that matches to its index in the record.
     """
-    if recorded.has_digests_as_written:
-        return False  # A newer worker's digests omit the defaults, so the jobs would have matched.
-    if len(jobs) != recorded.count:
+    if recorded.has_digests_without_task_defaults:
+        return False  # These digests ignore a new default, so the jobs would have matched.
+    if jobs.job_count != recorded.count:
         return False
-    names_by_job = [spawn_digests.task_names(job) for job in jobs]
+    # A job is identified here by the name of its task, or by all task names in its workflow.
+    names_by_job = [spawn_digests.task_names(job) for job in jobs.with_task_defaults]
     matched_names = {names_by_job[index] for index in matches}
     unmatched_names = {names for index, names in enumerate(names_by_job) if index not in matches}
+    is_any_task_partly_matched = bool(matched_names & unmatched_names)
     has_same_order = all(index == recorded_index for index, recorded_index in matches.items())
-    return has_same_order and unmatched_names.isdisjoint(matched_names)
+    return has_same_order and not is_any_task_partly_matched
 
 
 def guess_renamings(

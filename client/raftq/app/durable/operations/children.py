@@ -88,11 +88,12 @@ class Children:
             )
         return list(ids)
 
-    def cache_outcomes_in_jobs(self, name: str, jobs: Sequence[Job[Any]]) -> None:
-        """Store each joined task's outcome in its job, so that `job.result()` needs no request.
+    def mark_joined_and_cache_outcomes(self, name: str, jobs: Sequence[Job[Any]]) -> None:
+        """Mark the jobs of the finished wait `name` as joined, and cache their outcomes in them.
 
-        The cluster copied these outcomes into this task's records when the wait `name` ended, so
-        every replay sees the same ones. A result that has no copy may expire, which is reported.
+        The cluster has copied the outcomes into this task's records, so `job.result()` needs no
+        request, and is the same in every replay. This raises if a job is not in the records, or if
+        a codec cannot decode its outcome. It reports an uncopied result that may expire.
         """
         outcomes_without_copy: list[ChildOutcome] = []
         for job in jobs:  # A join may have a thousand jobs, so the common case calls no helper.
@@ -107,10 +108,10 @@ class Children:
                 # The cluster did not know the task, or its result was too large to copy.
                 outcomes_without_copy.append(outcome)
                 continue
-            is_encoded_by_codec = (outcome.result or b"").startswith(CODEC_PREFIX)
-            if outcome.state is _DONE and not is_encoded_by_codec:
-                job._finished = outcome  # A job accepts this too, and a status is costly to build.
-            else:  # For a failure, or a result that a codec has encoded, a job needs a status.
+            needs_codec = (outcome.result or b"").startswith(CODEC_PREFIX)
+            if outcome.state is _DONE and not needs_codec:
+                job._finished = outcome  # This avoids the cost of building a TaskStatus.
+            else:  # A job raises a failure, or applies a codec, only if it has a TaskStatus.
                 job._finished = _status_of(outcome, outcome.state, self._cause_of(job, outcome))
         self._fail_or_warn_if_result_may_expire(name, outcomes_without_copy)
 
@@ -150,15 +151,15 @@ class Children:
         """
         if outcome.state is not TaskState.CANCELLED:
             return None
-        if outcome.cause_id:
-            # Ignore tasks that have failed since, so that every replay finds the same cause.
-            candidate_ids = [outcome.cause_id]
-        else:  # Older nodes do not name the cause, so search the whole workflow.
-            candidate_ids = [task_id.bytes for task_id in job._flow_ids]
+        # The cluster names the cause, which is then the same in every replay. Older nodes do not,
+        # so all tasks in the workflow are searched.
+        cause_id = outcome.cause_id
+        candidate_ids = [cause_id] if cause_id else [task_id.bytes for task_id in job._flow_ids]
         for candidate_id in candidate_ids:
-            member = self._outcomes.get(candidate_id)
-            if member and member.state and member.state in (TaskState.DEAD, TaskState.EXPIRED):
-                return Cause(id=member.id, queue="", state=member.state, error=member.error)
+            task = self._outcomes.get(candidate_id)
+            if task is not None and task.state in (TaskState.DEAD, TaskState.EXPIRED):
+                # An outcome does not include its task's queue.
+                return Cause(id=task.id, queue="", state=task.state, error=task.error)
         return None
 
 

@@ -53,7 +53,7 @@ class Joins:
             await self._waits.wait(driver, wait, (StepKind.TASKS, StepKind.TIMEOUT))
         else:  # Earlier waits of this run have already read every outcome.
             self._waits.skip(name)
-        self._children.cache_outcomes_in_jobs(name, jobs)
+        self._children.mark_joined_and_cache_outcomes(name, jobs)
         return await self._results(driver, jobs)
 
     async def _results(self, driver: StepDriver, jobs: Sequence[Job[Any]]) -> list[Any]:
@@ -61,10 +61,10 @@ class Joins:
         results: list[Any] = []
         try:
             for job in jobs:
-                cached_outcome = job._finished
-                if isinstance(cached_outcome, ChildOutcome):  # It is the copy of a success.
-                    results.append(job._decode(cached_outcome.result))
-                else:
+                outcome = job._finished
+                if isinstance(outcome, ChildOutcome):  # Only a plain success is cached as one.
+                    results.append(job._decode(outcome.result))
+                else:  # This raises the job's failure, applies a codec, or fetches a large result.
                     results.append(await driver.result(job))
         except CodecError as error:
             self._state.fail_attempt_and_raise(error)
@@ -100,7 +100,7 @@ class Joins:
             return signal_or_record
         # A job has ended the wait, and the value of the wait's record is that job's id.
         finished_job = self._find_job_or_raise(name, jobs, task_id=signal_or_record.value)
-        self._children.cache_outcomes_in_jobs(name, [finished_job])
+        self._children.mark_joined_and_cache_outcomes(name, [finished_job])
         return finished_job
 
     def _find_job_or_raise(self, name: str, jobs: Sequence[Job[Any]], task_id: bytes) -> Job[Any]:

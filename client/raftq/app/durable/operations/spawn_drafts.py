@@ -28,12 +28,14 @@ class BuiltSpawn(NamedTuple):
 
     def note(self) -> Note:
         """Return a note with the digests by which a replay recognizes these jobs."""
-        full_task_names = moved_children.full_names(self.encodings.as_written)
+        full_task_names = moved_children.full_names(self.encodings.without_task_defaults)
         return spawn_digests.make_note(self.encodings, full_task_names)
 
 
 NOTHING_TO_ENQUEUE: Final = BuiltSpawn(
-    unsent_tasks=[], jobs=[], encodings=JobEncodings(as_enqueued=[], as_written=[])
+    unsent_tasks=[],
+    jobs=[],
+    encodings=JobEncodings(with_task_defaults=[], without_task_defaults=[]),
 )
 
 
@@ -44,28 +46,21 @@ def build_spawn(name: str, work: object, make_plan: MakePlan) -> BuiltSpawn:
         work: A call of a task, a workflow or a group.
     """
     batch = make_plan(work)
-    jobs = _jobs_before_enqueue(batch, is_group=isinstance(work, Group))
+    # The worker chooses the tasks' ids, so it can create their jobs without the cluster's replies.
+    no_replies: dict[bytes, Any] = {}
+    job_or_jobs = batch.outcome(no_replies)
+    jobs: list[Job[Any]] = job_or_jobs if isinstance(work, Group) else [job_or_jobs]
     _raise_if_not_spawnable(name, batch.drafts, jobs)
     return BuiltSpawn(batch.drafts, jobs, _encode_jobs(jobs, batch.drafts))
-
-
-def _jobs_before_enqueue(batch: DraftBatch[Any], *, is_group: bool) -> list[Job[Any]]:
-    """Return the jobs of tasks that are not enqueued yet: one, or one for each group member.
-
-    The worker chooses the ids of the tasks, so their jobs need no reply from the cluster.
-    """
-    make_jobs_from_replies = batch.outcome
-    job_or_jobs = make_jobs_from_replies({})
-    return job_or_jobs if is_group else [job_or_jobs]
 
 
 def _encode_jobs(jobs: Sequence[Job[Any]], unsent_tasks: Sequence[Draft[Any]]) -> JobEncodings:
     """Encode the name, queue, keys and arguments of each job's tasks, for a replay to compare."""
     tasks_by_job = _group_tasks_by_job(unsent_tasks, jobs)
     return JobEncodings(
-        as_enqueued=[[task._outline() for task in tasks] for tasks in tasks_by_job],
+        with_task_defaults=[[task._outline() for task in tasks] for tasks in tasks_by_job],
         # These omit what `@app.task(…)` adds, such as a queue, which a deployment may change.
-        as_written=[[task._call_outline() for task in tasks] for tasks in tasks_by_job],
+        without_task_defaults=[[task._call_outline() for task in tasks] for tasks in tasks_by_job],
     )
 
 

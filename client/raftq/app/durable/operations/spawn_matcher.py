@@ -11,12 +11,13 @@ from raftq.app.durable.operations.spawn_drafts import BuiltSpawn, MakePlan, buil
 from raftq.app.durable.records import notes, spawn_digests
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
-from raftq.app.durable.records.spawn_digests import EncodedJob, JobEncodings, RecordedJobs
+from raftq.app.durable.records.spawn_digests import JobEncodings, RecordedJobs
 from raftq.app.durable.run.attempt import DurableAttempt
 from raftq.app.durable.run.state import RunState
 from raftq.app.jobs.job import Job
 from raftq.app.tasks.drafts import Draft
 from raftq.app.tasks.flows import Flow, Predecessors, TaskSource
+from raftq.app.tasks.keys import unaligned_keys
 from raftq.app.tasks.task import TaskOwner
 from raftq.protocol.steps import RecordedStep
 
@@ -36,57 +37,44 @@ class SpawnMatch(NamedTuple):
 def match_unchanged(work: Any, note: Note) -> SpawnMatch | None:
     """Match a replayed spawn with its record, or return None unless it starts the same jobs.
 
-    This is a replay's fast path, which does not build the child tasks. It also returns None for
-    work that it does not handle, and the spawn then builds the tasks to compare them.
+    This is a replay's fast path, which avoids building the child tasks. After None, the spawn
+    builds the tasks and compares them in full.
 
     Args:
-        work: What the task has passed to `run.spawn`: a call of a task, a workflow or a group.
+        work: A call of a task, a workflow, a group, or the Draft that `task.draft(…)` has built.
     """
-    is_already_built = isinstance(work, Draft)
-    if is_already_built:
-        return None  # The fast path would save nothing.
+    if isinstance(work, Draft):
+        return None  # The task is already built, so the fast path would save nothing.
     flows: list[Flow[Any]] = getattr(work, "_members", [work])  # Only a group has members.
     recorded = RecordedJobs(note)
-    # The digests cover the keys of tasks, which raftq 0.3.0 computed differently.
-    return old_spawns.match_with_current_or_old_keys(lambda: _match_all_flows(flows, recorded))
+    if (match := _match_all_flows(flows, recorded)) is not None:
+        return match
+    # The record may be from raftq 0.3.0, which computed keys such as unique keys differently.
+    with unaligned_keys():
+        return _match_all_flows(flows, recorded)
 
 
 def _match_all_flows(flows: Sequence[Flow[Any]], recorded: RecordedJobs) -> SpawnMatch | None:
-    """Match each call or workflow of a spawn with an equal recorded job, or else return None."""
-    encoded = _encode_without_building(flows)
-    if encoded is None:
-        return None
-    recorded_indexes = spawn_digests.match_all_jobs(encoded.jobs, recorded)
-    if recorded_indexes is None:
-        return None
-    return SpawnMatch(_placeholder_jobs(encoded.result_tasks), recorded_indexes)
+    """Match each call or workflow of a spawn with an equal recorded job, or else return None.
 
-
-class _EncodedFlows(NamedTuple):
-    """The calls and workflows of a spawn. Each of them has one item in both lists."""
-
-    jobs: Sequence[EncodedJob]
-    result_tasks: Sequence[TaskSource[Any]]
-    """The task that returns each job's result, such as the last task of a chain."""
-
-
-def _encode_without_building(flows: Sequence[Flow[Any]]) -> _EncodedFlows | None:
-    """Encode the names, queues, keys and arguments of a spawn's tasks, without building the tasks.
-
-    This returns None for an invalid argument, an empty group or a nested group. The spawn then
-    builds the tasks, which handles those cases.
+    The result is also None for an invalid argument, an empty group or a nested group. The spawn
+    then builds its child tasks, which handles those cases.
     """
     no_predecessors = Predecessors()  # The members of a group do not wait for each other.
     try:
-        job_and_task_pairs = [flow._outline(no_predecessors) for flow in flows]
+        encoded_flows = [flow._outline(no_predecessors) for flow in flows]
     except Exception:  # An argument is invalid.
         return None
-    jobs = [job for job, _ in job_and_task_pairs]
-    result_tasks = [task for _, task in job_and_task_pairs if task is not None]
-    has_nested_group = len(result_tasks) < len(flows)  # No single task returns a group's result.
+    encoded_jobs = [encoded_calls for encoded_calls, _ in encoded_flows]
+    # One task returns a flow's result, such as the last one in a chain. A group has no such task.
+    result_tasks: list[Any] = [result_task for _, result_task in encoded_flows]
+    has_nested_group = any([task is None for task in result_tasks])
     if not flows or has_nested_group:
         return None
-    return _EncodedFlows(jobs, result_tasks)
+    recorded_indexes = spawn_digests.match_all_jobs(encoded_jobs, recorded)
+    if recorded_indexes is None:
+        return None
+    return SpawnMatch(_placeholder_jobs(result_tasks), recorded_indexes)
 
 
 def _placeholder_jobs(tasks: Sequence[TaskSource[Any]]) -> list[Job[Any]]:
@@ -135,64 +123,50 @@ class SpawnMatcher:
     ) -> Sequence[int]:
         """Return, for each of this run's jobs, the index of its ids in the spawn's record.
 
-        If [a, b] was recorded and this run spawns [b, a], the result is [1, 0]. If more than the
-        order has changed, this may report a divergence, which raises in a strict task.
+        If [a, b] was recorded and this run spawns [b, a], the result is [1, 0]. A job also matches
+        if its task has a new module or a new default, such as its queue. Any other change is a
+        divergence, which raises in a strict task, unless a new `version=` or an operator override
+        permits the change. If the run continues, unmatched jobs get the leftover indexes.
         """
         recorded = RecordedJobs(notes.decode(spawn_record.note))
         if not recorded.has_digests:  # There is nothing to compare, so assume the recorded order.
             return range(recorded_count)
-        recorded_indexes = spawn_digests.match_all_jobs(jobs.as_enqueued, recorded)
+        recorded_indexes = spawn_digests.match_all_jobs(jobs.with_task_defaults, recorded)
         if recorded_indexes is not None:  # The jobs are unchanged, apart from their order.
             return recorded_indexes
-        return self._match_changed_jobs_or_diverge(spawn_record, jobs, recorded, is_group=is_group)
 
-    def _match_changed_jobs_or_diverge(
-        self,
-        spawn_record: RecordedStep,
-        jobs: JobEncodings,
-        recorded: RecordedJobs,
-        *,
-        is_group: bool,
-    ) -> list[int]:
-        """Return each job's index in the record, for a spawn whose jobs have changed since then.
-
-        A job still matches if its task only has a new module or a new default, such as its queue.
-        Any other change may be a divergence. If the run continues, unmatched jobs get the indexes
-        that are left over.
-        """
-        # A replay returns only as many jobs as were recorded.
-        returned_jobs = jobs.limited_to(recorded.count)
-        recorded_index_by_job = self._match_allowing_moved_tasks(returned_jobs, recorded)
-        do_all_match = len(recorded_index_by_job) == jobs.job_count == recorded.count
+        returned_jobs = jobs.limited_to(recorded.count)  # A replay returns no additional jobs.
+        matches = self._match_allowing_moved_tasks(returned_jobs, recorded)
+        do_all_match = len(matches) == jobs.job_count == recorded.count
         if not do_all_match:
-            # In an older worker's record, even a new default queue keeps a job from matching.
-            may_be_same_jobs = old_spawns.may_differ_only_in_task_defaults(
-                recorded, jobs.as_enqueued, recorded_index_by_job
-            )
-            self._diverge_if_change_is_forbidden(
-                spawn_record, have_group_members_changed=is_group and not may_be_same_jobs
-            )
-        return _fill_with_leftovers(recorded_index_by_job, recorded.count)
+            self._diverge_if_change_is_forbidden(spawn_record, jobs, matches, is_group=is_group)
+        return _fill_with_leftovers(matches, recorded.count)
 
     def _diverge_if_change_is_forbidden(
-        self, spawn_record: RecordedStep, *, have_group_members_changed: bool
+        self, record: RecordedStep, jobs: JobEncodings, matches: dict[int, int], *, is_group: bool
     ) -> None:
         """Report a divergence for a spawn whose jobs differ from its record, if that is forbidden.
 
         The jobs may differ if older code (a lower `version=`) has made the record, or after an
         operator override. Even then, a strict task must keep the members of a group: if [a, b]
         became [a, x], x would get the result of b.
+
+        Args:
+            matches: Maps the index of each job that still matches to its index in the record.
         """
-        is_any_change_forbidden = self._records.must_match(spawn_record)
+        is_any_change_forbidden = self._records.must_match(record)
         if is_any_change_forbidden:
             self._state.raise_or_warn_divergence(
-                f"step {spawn_record.name!r} was recorded with other child tasks"
+                f"step {record.name!r} was recorded with other child tasks"
             )
-        elif have_group_members_changed and self._attempt.is_strict:
-            self._state.raise_or_warn_divergence(
-                f"step {spawn_record.name!r} was recorded for a group with other members, so "
-                "children would get each other's results"
-            )
+        elif is_group and self._attempt.is_strict:
+            recorded_jobs = RecordedJobs(notes.decode(record.note))
+            # In an older worker's record, even a new default queue keeps a member from matching.
+            if not old_spawns.may_differ_only_in_task_defaults(recorded_jobs, jobs, matches):
+                self._state.raise_or_warn_divergence(
+                    f"step {record.name!r} was recorded for a group with other members, so "
+                    "children would get each other's results"
+                )
 
     def _match_allowing_moved_tasks(
         self, jobs: JobEncodings, recorded: RecordedJobs

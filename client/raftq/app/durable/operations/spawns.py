@@ -74,13 +74,23 @@ class Spawns:
         is_group = isinstance(work, Group)
         record, _failed_tries = self._cursor.match_call(name)
         recorded_note = record.note if record is not None and record.is_completed else None
-        # Building the child tasks is costly, so a replay skips it if they are unchanged.
+
+        # Building the child tasks is costly, so a replay first checks whether they are unchanged.
         match = None if recorded_note is None else match_unchanged(work, recorded_note)
-        if match is not None:
-            jobs = await self._replay_unchanged_jobs(driver, name, match, is_group=is_group)
-        else:
+        spawn = NOTHING_TO_ENQUEUE
+        if match is None:
             spawn = self._build_child_tasks(name, work, make_plan, recorded_note)
-            jobs = await self._enqueue_or_replay_jobs(driver, name, spawn, is_group=is_group)
+        spawn_record = value_or_raise(await self._replay_or_enqueue(driver, name, spawn))
+        recorded_ids = self._decode_ids_or_raise(spawn_record, is_group=is_group)
+
+        if match is None:  # A replay may list the jobs in another order, or may have changed them.
+            recorded_indexes = self._matcher.recorded_indexes_or_diverge(
+                spawn_record, spawn.encodings, len(recorded_ids), is_group=is_group
+            )
+            match = SpawnMatch(spawn.jobs, recorded_indexes)
+        ids_by_job = [recorded_ids[index] for index in match.recorded_indexes]
+        jobs = self._jobs_with_ids(match.placeholder_jobs, ids_by_job)
+        self._children.add_spawned(name, spawn_record.value)
         return jobs if is_group else jobs[0]
 
     def _build_child_tasks(
@@ -94,38 +104,6 @@ class Spawns:
         if recorded_note is None:
             return build_spawn(name, work, make_plan)
         return self._matcher.build_for_comparison(name, work, make_plan, recorded_note)
-
-    async def _enqueue_or_replay_jobs(
-        self, driver: StepDriver, name: str, spawn: BuiltSpawn, *, is_group: bool
-    ) -> list[Job[Any]]:
-        """Enqueue a spawn's tasks unless an earlier run has, and return jobs with the recorded ids.
-
-        If the jobs differ from those of the earlier run, the matcher reports a divergence.
-        """
-        spawn_record = value_or_raise(await self._replay_or_enqueue(driver, name, spawn))
-        recorded_ids = self._decode_ids_or_raise(spawn_record, is_group=is_group)
-        # A replay may list the same jobs in another order, and each job must get its own ids.
-        recorded_indexes = self._matcher.recorded_indexes_or_diverge(
-            spawn_record, spawn.encodings, len(recorded_ids), is_group=is_group
-        )
-        ids_by_job = [recorded_ids[index] for index in recorded_indexes]
-        jobs = self._jobs_with_ids(spawn.jobs, ids_by_job)
-        self._children.add_spawned(name, spawn_record.value)
-        return jobs
-
-    async def _replay_unchanged_jobs(
-        self, driver: StepDriver, name: str, match: SpawnMatch, *, is_group: bool
-    ) -> list[Job[Any]]:
-        """Return the jobs that an earlier run has enqueued, in the order that this run lists."""
-        # The spawn is known to have a record, so this only replays it.
-        spawn_record = value_or_raise(
-            await self._replay_or_enqueue(driver, name, NOTHING_TO_ENQUEUE)
-        )
-        recorded_ids = self._decode_ids_or_raise(spawn_record, is_group=is_group)
-        ids_by_job = [recorded_ids[index] for index in match.recorded_indexes]
-        jobs = self._jobs_with_ids(match.placeholder_jobs, ids_by_job)
-        self._children.add_spawned(name, spawn_record.value)
-        return jobs
 
     def _replay_or_enqueue(
         self, driver: StepDriver, name: str, spawn: BuiltSpawn

@@ -23,7 +23,7 @@ EncodedJob: TypeAlias = Sequence[Raw]
 """The encoded call of each task in a job. A call has a task's name, queue, keys and arguments."""
 _DecodedCall: TypeAlias = tuple[str, str, Any, list[Any]]
 _SHORT_DIGEST_BYTES: Final = 5
-"""The size of a digest of a job as written. The note of the largest group then has 28 kB."""
+"""The size of a digest in `Note.child_calls`. The note of the largest group then has 28 kB."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_call: Final = msgspec.msgpack.Decoder(tuple[str, str, Any, list[tuple[Any, Raw]]]).decode
 
@@ -42,18 +42,18 @@ class TaskName(NamedTuple):
 class JobEncodings(NamedTuple):
     """The jobs of one spawn, encoded in two ways. Both lists have the same jobs in one order."""
 
-    as_enqueued: Sequence[EncodedJob]
+    with_task_defaults: Sequence[EncodedJob]
     """With what `@app.task(…)` adds, such as a queue, and with short task names, such as "ship"."""
-    as_written: Sequence[EncodedJob]
+    without_task_defaults: Sequence[EncodedJob]
     """With only what the call specifies, and with full task names, such as "shop.ship"."""
 
     @property
     def job_count(self) -> int:
-        return len(self.as_enqueued)
+        return len(self.with_task_defaults)
 
     def limited_to(self, job_count: int) -> JobEncodings:
         """Return the encodings of only the first `job_count` jobs."""
-        return JobEncodings(self.as_enqueued[:job_count], self.as_written[:job_count])
+        return JobEncodings(*[jobs[:job_count] for jobs in self])
 
 
 def task_names(encoded_calls: Iterable[Raw]) -> tuple[str, ...]:
@@ -65,11 +65,11 @@ def make_note(jobs: JobEncodings, full_task_names: list[str] | None) -> Note:
     """Return the note by which a replay recognizes a spawn's jobs. `RecordedJobs` reads it."""
     return Note(
         # One entry for each job lets a replay find the jobs in any order.
-        children=[_pack_digests(job, DIGEST_BYTES) for job in jobs.as_enqueued],
+        children=[_pack_digests(job, DIGEST_BYTES) for job in jobs.with_task_defaults],
         # One digest of the whole list confirms quickly that nothing has changed.
-        all_children=_exact_digest(jobs.as_enqueued),
+        all_children=_exact_digest(jobs.with_task_defaults),
         # These digests still match if a deployment gives a child task another default queue.
-        child_calls=of_calls(jobs.as_written),
+        child_calls=of_calls(jobs.without_task_defaults),
         # The names let a replay recognize a child task that has moved to another module.
         child_tasks=full_task_names,
     )
@@ -115,14 +115,14 @@ class RecordedJobs:
         return self._note.children is not None
 
     @property
-    def has_digests_as_written(self) -> bool:
+    def has_digests_without_task_defaults(self) -> bool:
         """Whether the note has digests that omit the tasks' defaults. Older workers store none."""
         return self._note.child_calls != b""
 
     @property
     def count(self) -> int:
         """The number of recorded jobs."""
-        return len(self.packed_digests_as_enqueued)
+        return len(self._note.children or ())
 
     @property
     def digest_of_all_jobs(self) -> bytes:
@@ -134,32 +134,31 @@ class RecordedJobs:
         """The names of the tasks, or None if they were too long or an older worker omitted them."""
         return self._note.child_tasks
 
-    @property
-    def packed_digests_as_enqueued(self) -> Sequence[bytes]:
-        """For each job, the stored digests that cover its tasks' defaults, such as the queue."""
-        return self._note.children or ()
+    def digests_with_task_defaults(self) -> _JobDigests:
+        """Return the jobs' digests that cover what `@app.task(…)` adds, such as the queue."""
+        return _unpack_digests(self._note.children or (), DIGEST_BYTES)
 
-    @property
-    def packed_digests_as_written(self) -> Sequence[bytes]:
-        """For each job, the stored digests that cover only what its calls have specified."""
-        all_digests = self._note.child_calls
-        size_per_job = 2 * _SHORT_DIGEST_BYTES  # A job has an exact and an order-independent one.
-        starts = range(0, len(all_digests), size_per_job)
-        return [all_digests[start : start + size_per_job] for start in starts]
+    def digests_without_task_defaults(self) -> _JobDigests:
+        """Return the jobs' digests that omit what `@app.task(…)` adds, such as the queue."""
+        return _unpack_digests(_split_by_job(self._note.child_calls), _SHORT_DIGEST_BYTES)
 
-    def digests_as_enqueued(self) -> _JobDigests:
-        """Return the jobs' digests that cover their tasks' defaults, such as the queue."""
-        return _unpack_digests(self.packed_digests_as_enqueued, DIGEST_BYTES)
 
-    def digests_as_written(self) -> _JobDigests:
-        """Return the jobs' digests that cover only what their calls have specified."""
-        return _unpack_digests(self.packed_digests_as_written, _SHORT_DIGEST_BYTES)
+def _split_by_job(joined_digests: bytes) -> list[bytes]:
+    """Split the concatenated digests of a spawn's jobs into one piece for each job."""
+    size_per_job = 2 * _SHORT_DIGEST_BYTES  # A job has an exact and an order-independent digest.
+    starts = range(0, len(joined_digests), size_per_job)
+    return [joined_digests[start : start + size_per_job] for start in starts]
 
 
 def of_any_job(note: Note) -> set[bytes]:
-    """Return the stored digests of a spawn's jobs. Two spawns share a job if their sets overlap."""
-    recorded = RecordedJobs(note)
-    return {*recorded.packed_digests_as_enqueued, *recorded.packed_digests_as_written}
+    """Return the digests of all jobs in a spawn's note. Spawns share a job if their sets overlap.
+
+    Each job is digested both with and without the defaults of its `@app.task(…)`, such as the
+    queue. The second kind survives a change of those defaults, but older workers do not store it.
+    """
+    digests_with_task_defaults = note.children or ()
+    digests_without_task_defaults = _split_by_job(note.child_calls)
+    return {*digests_with_task_defaults, *digests_without_task_defaults}
 
 
 def _exact_digest(job_or_jobs: EncodedJob | Sequence[EncodedJob]) -> bytes:
@@ -225,7 +224,7 @@ def match_all_jobs(jobs: Sequence[EncodedJob], recorded: RecordedJobs) -> Sequen
     is_identical = recorded.digest_of_all_jobs == _exact_digest(jobs)
     if is_identical:
         return range(job_count)
-    recorded_digests = recorded.digests_as_enqueued()
+    recorded_digests = recorded.digests_with_task_defaults()
     recorded_index_by_job = _match_by_comparisons(
         _Comparison(jobs, _exact_digest, recorded_digests.exact),
         _Comparison(jobs, _order_independent_digest, recorded_digests.order_independent),
@@ -237,24 +236,18 @@ def match_all_jobs(jobs: Sequence[EncodedJob], recorded: RecordedJobs) -> Sequen
 def match_jobs_partially(jobs: JobEncodings, recorded: RecordedJobs) -> dict[int, int]:
     """Map each job's index to its index in a spawn's record. Omit jobs that match no recorded job.
 
-    A job matches either as written in the code, or as enqueued with its task's defaults.
-
-    The jobs as written are compared first. Suppose that a group has `ship(1)` on its default queue
-    and `ship(1)` on the explicit queue "fast". If the default becomes "fast", only the way in which
-    they are written still distinguishes them.
+    The jobs are compared first without the defaults of their `@app.task(…)`, and then with them.
+    Suppose that a group has `ship(1)` on its default queue and `ship(1)` on the explicit queue
+    "fast". If the default becomes "fast", only the first comparison still distinguishes them.
     """
-    recorded_as_written = recorded.digests_as_written()
-    recorded_as_enqueued = recorded.digests_as_enqueued()
+    bare_jobs, bare_digests = jobs.without_task_defaults, recorded.digests_without_task_defaults()
+    full_jobs, full_digests = jobs.with_task_defaults, recorded.digests_with_task_defaults()
     return _match_by_comparisons(
-        _Comparison(jobs.as_written, _exact_digest, recorded_as_written.exact),
-        _Comparison(jobs.as_enqueued, _exact_digest, recorded_as_enqueued.exact),
+        _Comparison(bare_jobs, _exact_digest, bare_digests.exact),
+        _Comparison(full_jobs, _exact_digest, full_digests.exact),
         # A job still matches if only the order inside an argument differs, as that of a set can.
-        _Comparison(
-            jobs.as_written, _order_independent_digest, recorded_as_written.order_independent
-        ),
-        _Comparison(
-            jobs.as_enqueued, _order_independent_digest, recorded_as_enqueued.order_independent
-        ),
+        _Comparison(bare_jobs, _order_independent_digest, bare_digests.order_independent),
+        _Comparison(full_jobs, _order_independent_digest, full_digests.order_independent),
     )
 
 
@@ -308,11 +301,11 @@ def with_recorded_names(
     """Return a spawn's jobs under the task names that they had when the spawn was recorded.
 
     Args:
-        jobs: The jobs as written in the code, with full task names such as "mail.ship".
+        jobs: This run's jobs, encoded with full task names such as "mail.ship".
         renamings: Candidate maps from current task names to former ones. If "shop.ship" has moved
             to the module `mail`, the right one is {"mail.ship": "shop.ship"}.
     """
-    recorded_digests = set(recorded.digests_as_written().order_independent)
+    recorded_digests = set(recorded.digests_without_task_defaults().order_independent)
     no_renaming: Mapping[str, str] = {}  # A job whose tasks have not moved matches as it is.
     candidates = [no_renaming, *renamings]
     restored_jobs: list[EncodedJob] = []

@@ -26,8 +26,7 @@ from raftq.app.serialization.standard_types import real_class
 DIGEST_BYTES: Final = 8
 _encode: Final = msgspec.msgpack.Encoder().encode
 _DICT_TUPLE_AND_FUNCTION_TYPES: Final = frozenset({dict, tuple, FunctionType})
-"""The types of the non-scalar arguments that `of_function` covers."""
-_ITEMS_MAX: Final = 16
+_SAMPLED_ITEMS_MAX: Final = 16
 """How many items of a dict or a tuple are digested."""
 _SCALAR_TYPES: Final = frozenset(
     {str, bytes, int, float, bool, type(None), UUID, Decimal, time, timedelta}
@@ -76,29 +75,27 @@ def _encodable_scalar_or_none(value: object) -> object:
     if kind is int:
         return hex(cast(int, value))  # MessagePack and `str` reject very large integers.
     if real_class(kind) in _SCALAR_TYPES:  # `real_class` sees through freezegun's fake dates.
-        return str(value)
+        return str(value)  # It is a float, a bool, None, a UUID, a Decimal, a date or a time.
     return value.name if isinstance(value, Enum) else None
 
 
 def of_function(function: Any, args: Sequence[object], kwargs: Mapping[str, object]) -> int:
-    """Return a digest of a step's function, which recognizes the same work under another name.
+    """Return a digest of a step's function and inputs, by which a renamed step is recognized.
 
-    If `run.step("pay", charge, 100)` is renamed to "bill", the digests of its function and of its
-    arguments stay equal, so the task can be stopped before it charges twice. Two different steps
-    may look equal too, which errs on the safe side.
-
-    The digest covers the function's name, and the inputs that `of_arguments` ignores: certain
-    arguments, those that `partial` has bound, and a local function's defaults and closure.
+    If `run.step("pay", charge, {"id": 7})` is renamed to "bill", the digest stays equal, so the
+    task can be stopped before it charges twice. With {"id": 8}, the step does other work and has
+    another digest. Two different steps may look equal too, which errs on the safe side.
     """
     is_decorated = hasattr(function, "__wrapped__")
     if is_decorated:
         function = inspect.unwrap(function)
     inner_function, partial_arguments = _unwrap_partials(function)
-    inputs = [
-        *_arguments_for_function_digest(args, kwargs),
-        *partial_arguments,
-        *_defaults_and_captured_values(inner_function),
-    ]
+    arguments = [*args, *map(kwargs.get, sorted(kwargs))]
+    # A step has a separate digest of its scalar arguments, unless it is in an `except` block.
+    are_scalars_digested_separately = sys.exception() is None
+    if are_scalars_digested_separately:
+        arguments = [value for value in arguments if type(value) in _DICT_TUPLE_AND_FUNCTION_TYPES]
+    inputs = [*arguments, *partial_arguments, *_defaults_and_captured_values(inner_function)]
     inputs_digest = _digest_function_inputs(inputs) if inputs else b""
     return crc32(_name_of(inner_function).encode() + inputs_digest)
 
@@ -116,22 +113,6 @@ def _unwrap_partials(function: Any) -> _UnwrappedPartial:
         arguments += [*wrapper.args, wrapper.keywords]
         function = wrapper.func
     return _UnwrappedPartial(function, arguments)
-
-
-def _arguments_for_function_digest(
-    args: Sequence[object], kwargs: Mapping[str, object]
-) -> list[object]:
-    """Return the arguments of a step that are included in the digest of its function.
-
-    A renamed step is recognized by two digests: `of_arguments` and `of_function`. The second one
-    includes arguments that the first one ignores, so that different work rarely looks equal.
-    """
-    arguments = [*args, *map(kwargs.get, sorted(kwargs))]
-    is_in_except_block = sys.exception() is not None
-    if is_in_except_block:
-        return arguments  # `of_arguments` ignores them all there, because one may be a traceback.
-    # Elsewhere, `of_arguments` covers the scalars, and ignores dicts, tuples and functions.
-    return [argument for argument in arguments if type(argument) in _DICT_TUPLE_AND_FUNCTION_TYPES]
 
 
 def _defaults_and_captured_values(function: object) -> list[object]:
@@ -157,18 +138,19 @@ def _digest_function_inputs(inputs: list[object]) -> bytes:
 
 
 def _flatten_for_digest(value: Any) -> Iterable[object]:
-    """Return what represents an input of a step's function in a digest.
+    """Return the values that stand for one input of a step's function in the step's digest.
 
-    A function is represented by its name, and a dict or a tuple by its first values. A string of
-    several lines is omitted. Anything else represents itself.
+    For example, {"id": 7, "size": 2} becomes 7 and 2. Only the first items of a large dict or tuple
+    are sampled. A list is not unpacked, because an earlier step may have appended to it, which a
+    replay does not repeat.
     """
     kind = type(cast(object, value))
     if kind is FunctionType:
         return [_name_of(value)]
     if kind is dict:
-        return islice(value.values(), _ITEMS_MAX)
+        return islice(value.values(), _SAMPLED_ITEMS_MAX)
     if kind is tuple:
-        return islice(value, _ITEMS_MAX)
+        return islice(value, _SAMPLED_ITEMS_MAX)
     may_be_traceback = kind is str and "\n" in value  # A traceback differs in a replay.
     return [] if may_be_traceback else [value]
 
