@@ -5,7 +5,7 @@ code may have recorded the same wait under another name.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftq.app.durable.code_changes.patches import Patches
@@ -51,82 +51,55 @@ class AddedSignals:
     # ------------------------------------------------------------ finding the record
 
     def adopt_recorded_name_or_diverge(self, name: str, signals: Sequence[str]) -> str:
-        """Return the name under which other code has recorded an unnamed wait, or else `name`.
+        """Return the step name under which other code has recorded this wait, or else `name`.
 
-        Old code waited for "a", and recorded "signal:a". New code waits for "a" or "b", so its
-        generated `name` is "signal:a|b", and this returns "signal:a". The replay can diverge here
-        if the recorded wait has received a signal that this code no longer accepts.
+        An unnamed wait gets a generated `name` that lists its signals. Suppose that old code waited
+        for "a", and this code waits for "a" or "b". Then `name` is "signal:a|b", and this returns
+        "signal:a". Diverge if the recorded wait has received a signal that this code has removed.
         """
-        if self._attempt.is_in_task_function:
-            record = self._match_next_record_of_function_or_diverge(name, signals)
-        else:
-            record = self._match_next_records_of_subtasks(name, signals)
-        if record is None:
-            return name
-        self._skip_generated_name(name)
-        return record.name
+        is_in_subtask = not self._attempt.is_in_task_function
+        for record in self._next_unnamed_wait_records(name, is_from_subtask=is_in_subtask):
+            if _is_same_wait_with_other_signals(record.step, signals):
+                self._reserve_name_unless_recorded(name)
+                return record.name
+            # Subtasks are concurrent, so in a subtask the record may be that of another wait.
+            if not is_in_subtask and _has_code_removed_signals(record.step, signals):
+                self.diverge_if_signal_not_awaited(record.step, signals)
+        return name
 
-    def _skip_generated_name(self, name: str) -> None:
-        """Reserve the generated name of a wait that uses the name of its old record instead.
+    def _reserve_name_unless_recorded(self, generated_name: str) -> None:
+        """Count a name such as "signal:a|b" as used, so that the next such wait gets "#2".
 
-        The next wait for the same signals then gets the suffix "#2", as it would in a new task. But
-        if `name` has a record, then that record belongs to a later wait, which needs the name.
+        If the name still has a record to replay, leave the name free for that record's wait.
         """
-        is_needed_by_later_wait = self._cursor.has_record_to_replay(name)
-        if not is_needed_by_later_wait:
-            self._calls.reserve_name(name)
+        if not self._cursor.has_record_to_replay(generated_name):
+            self._calls.reserve_name(generated_name)
 
-    def _match_next_record_of_function_or_diverge(
-        self, name: str, signals: Sequence[str]
-    ) -> StepRecord | None:
-        """Return the next record of the task's function, if it is this wait with other signals.
+    def _next_unnamed_wait_records(
+        self, name: str, *, is_from_subtask: bool
+    ) -> Iterator[StepRecord]:
+        """Yield the records of unnamed signal waits that the wait `name` might replay as its own.
 
-        For example, the wait `name` is "signal:a|b", and the next record is "signal:a". Return None
-        if the wait should keep `name`. Diverge if the record has a signal that this code removed.
+        For example, the wait "signal:a|b" might replay "signal:a". Consider only the records that
+        the replay expects next. Stop at a record of `name` itself, because an exact match wins.
         """
-        record = next(self._cursor.due_records(is_from_subtask=False), None)
-        if record is None or self._should_use_own_record(name, candidate=record):
-            return None
-        if not _can_be_matched_by_signals(record):
-            return None
-        if _is_same_wait_with_other_signals(record.step, signals):
-            return record
-        # Diverge now, or the wait might take a record of `name` that belongs to a later wait.
-        self._diverge_if_ended_by_removed_signal(record.step, signals)
-        return None
+        for record in self._cursor.due_records(is_from_subtask=is_from_subtask):
+            if record.name == name:
+                return
+            if _is_generated_name(record.name):
+                if self._has_older_code_recorded_first(name, record):
+                    return  # An exact match comes first here too, although it is not expected.
+                if record.is_completed and not _is_timeout_of_second_wait(record):
+                    yield record
 
-    def _match_next_records_of_subtasks(
-        self, name: str, signals: Sequence[str]
-    ) -> StepRecord | None:
-        """Return the record that code with more or fewer signals has made for a subtask's wait.
+    def _has_older_code_recorded_first(self, name: str, other_record: StepRecord) -> bool:
+        """Return whether `name` is still to be replayed, and older code recorded it earlier.
 
-        For example, the wait `name` is "signal:a|b", and the record is "signal:a". The candidates
-        are the records whose calls subtasks could be repeating at this point of the replay. Return
-        None if the wait should keep `name`.
+        For example, version 1 recorded the `name` "signal:a", and then version 2 recorded the
+        `other_record` "signal:a|b".
         """
-        for record in self._cursor.due_records(is_from_subtask=True):
-            if self._should_use_own_record(name, candidate=record):
-                return None
-            is_comparable = _can_be_matched_by_signals(record)
-            if is_comparable and _is_same_wait_with_other_signals(record.step, signals):
-                return record
-        return None
-
-    def _should_use_own_record(self, name: str, *, candidate: StepRecord) -> bool:
-        """Return whether an unnamed signal wait should replay a record with its generated `name`.
-
-        That is so if `candidate`, which the replay expects next, has that name. It is also so if
-        older code has recorded that name before `candidate`. For example, version 1 recorded
-        "signal:a", and then version 2 recorded "signal:a|b". A wait for "a" takes the first record.
-        """
-        if candidate.name == name:
-            return True
-        if not _is_generated_name(candidate.name):
-            return False  # The candidate is no unnamed signal wait, so it cannot match anyway.
-        if not self._cursor.has_record_to_replay(name):
-            return False  # Any record of `name` has already been replayed.
-        return any(
-            record.name == name and record.position < candidate.position
+        return self._cursor.has_record_to_replay(name) and any(
+            record.name == name and record.position < other_record.position
             for record in self._records.from_older_code
         )
 
@@ -139,7 +112,8 @@ class AddedSignals:
         for result in self._unused_results_oldest_first():
             if _could_be_record_of_wait_for(result, signals):
                 return result.name
-            self._diverge_if_ended_by_removed_signal(result, signals)
+            if _has_code_removed_signals(result, signals):  # Otherwise the waits are unrelated.
+                self.diverge_if_signal_not_awaited(result, signals)
         return None
 
     def _unused_results_oldest_first(self) -> list[RecordedStep]:
@@ -149,16 +123,15 @@ class AddedSignals:
         return sorted(unused, key=lambda result: result.position)
 
     def annotate_new_wait(self, note: Note, item: WaitItem) -> None:
-        """Store in a new wait's note what changed code will need to recognize its record."""
+        """Store in a new wait's note what a later deployment needs if it changes the signals."""
         signals = set(item.signals)
-        is_race = item.is_first  # The wait is a `run.first`.
         name_lists_signals = signals == _signals_in_name(item.name)  # As "signal:a|b" does.
-        if is_race or not name_lists_signals:
-            # Later code compares its signals with this list, even if a race has none yet.
+        if item.is_first or not name_lists_signals:  # `is_first` means a call of `run.first`.
+            # Later code finds the record by name, and reads this list to see what it has added.
             note.signals = item.signals
         elif len(signals) > 0:
-            # Code with other signals generates another name, so it finds this record by its signals
-            # alone. It could then confuse two concurrent waits for the same signal.
+            # The name changes with the signals, so later code finds the record by its signals. It
+            # must not confuse this wait with a concurrent one for the same signal.
             note.has_competing_wait = self._has_open_wait_for_any(signals)
 
     def _has_open_wait_for_any(self, signals: set[str]) -> bool:
@@ -169,14 +142,6 @@ class AddedSignals:
         return any(not signals.isdisjoint(wait.signals) for wait in waits)
 
     # ------------------------------------------------------------ checking the outcome
-
-    def _diverge_if_ended_by_removed_signal(
-        self, step: RecordedStep, signals: Sequence[str]
-    ) -> None:
-        """Diverge if "b" ended the recorded wait "signal:a|b", and this code waits only for "a"."""
-        has_code_removed_signals = _signals_in_name(step.name) > set(signals)
-        if has_code_removed_signals:
-            self.diverge_if_signal_not_awaited(step, signals)
 
     def diverge_if_signal_not_awaited(self, step: RecordedStep, signals: Sequence[str]) -> None:
         """End a strict task if a wait's record has a signal for which this code does not wait.
@@ -192,8 +157,8 @@ class AddedSignals:
                 f"step {step.name!r} has received the other signal {step.signal!r}"
             )
 
-    def diverge_if_timeout_of_other_wait(self, item: WaitItem, record: StepRecord) -> None:
-        """Diverge if a wait would replay the timeout of a different wait with the same name.
+    def diverge_if_recorded_timeout_does_not_fit(self, item: WaitItem, record: StepRecord) -> None:
+        """Diverge if a wait's record is a timeout that the wait, as it is now, cannot have had.
 
         Other code waited a day for "a" under the name "reply", and timed out. That record does not
         fit if this code's "reply" has no timeout, or waits only for "b".
@@ -209,23 +174,26 @@ class AddedSignals:
 
     async def replace_with_earlier_signal(
         self, driver: StepDriver, signals: Sequence[str], record: StepRecord
-    ) -> None:
-        """Replace the outcome in `record` if a signal that this code has added arrived before it.
+    ) -> RecordedStep | None:
+        """If a signal that this code has added to a wait has arrived, record the wait again.
 
         Suppose that the old code waited for "a", which has just woken the task. If this code also
-        accepts "b", and "b" arrived first, the cluster records "b" instead.
+        accepts "b", the cluster records whichever arrived first. Return the resulting record, or
+        None if the cluster was not asked.
         """
         if self._may_have_acted_on(record):
-            return  # Every replay must see an outcome that the task has acted on.
+            return None  # Every replay must see an outcome that the task has acted on.
+        if not record.is_completed:
+            return None  # The wait was cancelled or failed, so no signal or timeout has ended it.
         added_signals = _added_signals(record, signals)
         has_added_signal_arrived = bool(self._records.signal_arrivals(added_signals))
         can_nodes_rerecord = self._attempt.nodes_combine_waits  # One release added both features.
         if has_added_signal_arrived and can_nodes_rerecord:
-            # The cluster compares the arrival times, and keeps "a" if that was first.
             earliest = await self._recorder.rerecord_with_earliest_signal(
                 driver, record.name, added_signals
             )
-            record.stored = await self._reader.decode_step(driver, earliest)
+            return await self._reader.decode_step(driver, earliest)
+        return None
 
     def _may_have_acted_on(self, record: StepRecord) -> bool:
         """Return whether an earlier run may already have received the outcome in `record`."""
@@ -250,17 +218,18 @@ def _is_timeout(record: StepRecord) -> bool:
     return record.is_completed and record.step.kind is StepKind.TIMEOUT
 
 
-def _can_be_matched_by_signals(record: StepRecord) -> bool:
-    """Return whether a wait with another generated name may take this record by its signals.
+def _is_timeout_of_second_wait(record: StepRecord) -> bool:
+    """Return whether a wait has timed out that began while another was open for the same signal.
 
-    Suppose that two concurrent waits were open for "a", and the second one timed out. After a
-    deployment, the first one could mistake that timeout for its own. A received signal is safe to
-    match, because the cluster always gives a signal to the first wait.
+    After a deployment, the first wait could mistake that timeout for its own. A received signal
+    cannot be mistaken, because the cluster always gives a signal to the first wait.
     """
-    if not record.is_completed:
-        return False  # The operation was cancelled or failed, so it has no signal or timeout.
-    is_timeout_of_second_wait = record.note.has_competing_wait and _is_timeout(record)
-    return not is_timeout_of_second_wait
+    return record.note.has_competing_wait and _is_timeout(record)
+
+
+def _has_code_removed_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
+    """Return whether a record's name, such as "signal:a|b", lists all of `signals` and more."""
+    return _signals_in_name(step.name) > set(signals)
 
 
 def _could_end_with_timeout(item: WaitItem, timeout_record: StepRecord) -> bool:
@@ -294,20 +263,16 @@ def _could_be_record_of_wait_for(step: RecordedStep, signals: Sequence[str]) -> 
 
 def _is_same_wait_with_other_signals(step: RecordedStep, signals: Sequence[str]) -> bool:
     """Return whether a record may be that of this wait, from code with more or fewer signals."""
-    recorded_signals, awaited_signals = _signals_in_name(step.name), set(signals)
-    has_gained_signals = awaited_signals > recorded_signals
-    has_lost_signals = awaited_signals < recorded_signals
-    have_signals_changed = has_gained_signals or has_lost_signals
+    has_code_added_signals = _signals_in_name(step.name) < set(signals)
+    have_signals_changed = has_code_added_signals or _has_code_removed_signals(step, signals)
     return have_signals_changed and _could_be_record_of_wait_for(step, signals)
 
 
 def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:
     """Return the signals that a wait has gained since it was recorded, if it has lost none."""
-    if not record.is_completed:
-        return []  # The wait was cancelled or failed, so there is no event to replace.
     recorded_signals = _recorded_signals(record)
     if recorded_signals is None:
-        return []
+        return []  # An older release did not record the signals, so there is nothing to compare.
     has_lost_signals = not recorded_signals.issubset(signals)
     return [] if has_lost_signals else sorted(set(signals) - recorded_signals)
 

@@ -44,11 +44,6 @@ class _Sleep:
     """Whether the sleep was still pending when an `asyncio.wait` returned a step's result."""
 
     @property
-    def have_only_steps_finished(self) -> bool:
-        """Whether a step has finished during the sleep, and no other sleep, signal wait or join."""
-        return self.last_finished_step_name is not None and not self.has_other_wait_ended
-
-    @property
     def looks_like_timeout_of_step(self) -> bool:
         """Whether a sleep that the task has cancelled or left open was meant to limit a step."""
         if self.has_step_won_asyncio_wait:
@@ -68,11 +63,11 @@ class SleepRaces:
         self._sleeps_by_asyncio_task: Final[dict[object, _Sleep]] = {}
 
     @contextmanager
-    def watching(self, item: WaitItem) -> Generator[None]:
+    def warn_if_used_as_step_timeout(self, item: WaitItem) -> Generator[None]:
         """Track a sleep during the block, and warn if the task has used it as a step's timeout.
 
-        For example, the task uses a sleep of 5 s as the timeout of a step. The step takes 60 s and
-        still wins, because the sleep starts only after it. The task then cancels the sleep.
+        A sleep's timer starts when the task is suspended, which happens only once no step is
+        running. So a step of 60 s wins against a sleep of 5 s, and the task then cancels the sleep.
         """
         sleep = _Sleep(item.name, _due_at(item))
         asyncio_task = asyncio.current_task()
@@ -97,39 +92,36 @@ class SleepRaces:
         )
 
     def on_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
-        """Store on each open sleep how another operation has ended, as evidence of a race.
+        """Store on each open sleep how another operation has ended, for `sleep_races_step`.
 
-        A step that finishes during a sleep may have raced that sleep. But after a failure or the
-        end of another wait, the task has a valid reason to cancel the sleep. `outcome` is None if
-        the operation was interrupted, which is no evidence either way.
+        That warning reports a sleep that was meant as a step's timeout. `outcome` is None if the
+        operation was interrupted, which is no evidence for or against the warning.
         """
         for sleep in list(self._sleeps_by_asyncio_task.values()):
-            if isinstance(outcome, Exception):
+            if isinstance(outcome, Exception):  # A failure is a valid reason to cancel the sleep.
                 sleep.has_other_operation_failed = True
             elif isinstance(outcome, RecordedStep):
-                is_result_of_wait = outcome.kind is not StepKind.VALUE
-                if is_result_of_wait:
+                if outcome.kind is not StepKind.VALUE:  # So is the end of another wait.
                     sleep.has_other_wait_ended = True
-                elif operation.has_started:  # A replayed step never starts, and takes no time.
+                elif operation.has_started:  # A step has really run, and was not just replayed.
                     sleep.last_finished_step_name = operation.name
+                    # A step that beats an overdue sleep is evidence for the warning.
                     sleep.has_step_outlasted_sleep = time.time() > sleep.due_at
 
     def on_asyncio_wait_returned(self, losers: Collection[object]) -> None:
         """After an `asyncio.wait`, warn of each sleep that has lost to a step that took longer.
 
         For example, a step of 60 s has won against a sleep of 5 s, which the user meant as its
-        timeout. If the step was quicker, `watching` warns later, once the task cancels the sleep.
-
-        Args:
-            losers: The asyncio tasks that had not finished when `asyncio.wait` returned.
+        timeout. `losers` are the asyncio tasks that were pending when `asyncio.wait` returned.
         """
         for asyncio_task, sleep in self._sleeps_by_asyncio_task.items():
-            # If a signal or another sleep has ended too, that may have won, which is no mistake.
-            has_step_won = asyncio_task in losers and sleep.have_only_steps_finished
-            if has_step_won:
-                sleep.has_step_won_asyncio_wait = True
-                if sleep.has_step_outlasted_sleep:
-                    self._warn(sleep)
+            if asyncio_task not in losers or sleep.last_finished_step_name is None:
+                continue  # The sleep has not lost, or no step has finished during it.
+            if sleep.has_other_wait_ended:
+                continue  # A signal or another sleep may be the winner, which is no mistake.
+            sleep.has_step_won_asyncio_wait = True  # Cancelling this sleep will now log a warning.
+            if sleep.has_step_outlasted_sleep:
+                self._warn(sleep)
 
     def _warn(self, sleep: _Sleep) -> None:
         self._attempt.warn(

@@ -60,21 +60,19 @@ class SignalValues:
         """Decode the signal in a wait's record. If it is malformed, return None or raise.
 
         Suppose that the task expects an int, and is sent "x". This raises `UnreadableResult`, and
-        the attempt fails. Once someone has sent 5 as well, the retry skips the "x" and gets None.
+        the attempt fails. Once someone has sent 5 as well, the retry skips the "x": this
+        returns None, so that the wait continues and receives the 5.
 
         Args:
             names: The signals that the wait accepts.
-            follows_skipped_signal: Whether the same wait has just skipped another malformed
-                signal. Then this one can be skipped too, without failing an attempt first.
+            follows_skipped_signal: Whether the same wait has just skipped another signal.
         """
         if self._records.malformed_signals.get(record.name) is MalformedSignalState.SKIPPED:
             return None  # An earlier run has skipped the signal, so every replay does.
         try:
             return DecodedValue(value_type.decode(record.value, "signal", record.signal))
         except UnreadableResult as error:
-            may_skip = self._has_signal_failed_an_attempt(record) or (
-                follows_skipped_signal and not self._may_have_caught_error_of(record)
-            )
+            may_skip = self._may_skip(record, follows_skipped_signal=follows_skipped_signal)
             if may_skip and await self._has_valid_unread_signal(driver, names, value_type):
                 self._record_state(record.name, MalformedSignalState.SKIPPED, error)
                 self._attempt.warn("malformed_signal_skipped", step=record.name)
@@ -83,17 +81,15 @@ class SignalValues:
             self.errors_by_wait_name[record.name] = error
             raise
 
-    def _has_signal_failed_an_attempt(self, record: RecordedStep) -> bool:
-        """Return whether the malformed signal in a wait's record has failed an earlier attempt."""
-        state = self._records.malformed_signals.get(record.name)
-        return state is MalformedSignalState.FAILED_ATTEMPT
-
-    def _may_have_caught_error_of(self, signal_record: RecordedStep) -> bool:
-        """Return whether an earlier run may have caught a malformed signal's error and continued.
-
-        Any later record suggests so. A replay must then raise the error again to reach that record.
-        """
-        return signal_record.position < self._records.last_position
+    def _may_skip(self, record: RecordedStep, *, follows_skipped_signal: bool) -> bool:
+        """Return whether a wait may skip the malformed signal in `record`, instead of raising."""
+        if self._records.malformed_signals.get(record.name) is MalformedSignalState.FAILED_ATTEMPT:
+            return True  # The task did not handle this signal's error, which failed an attempt.
+        if record.position < self._records.last_position:
+            # A later record exists, so the task may have caught the error. A replay repeats that.
+            return False
+        # Of several malformed signals in a row, only the first needs to fail an attempt.
+        return follows_skipped_signal
 
     async def _has_valid_unread_signal(
         self, driver: StepDriver, names: Sequence[str], value_type: ValueType

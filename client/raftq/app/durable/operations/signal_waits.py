@@ -60,7 +60,7 @@ class SignalWaits:
         self,
         driver: StepDriver,
         names: Sequence[str],
-        step: str | None,
+        step_name: str | None,
         timeout: Timeout,
         annotation: Any,
         is_closing: bool,
@@ -69,17 +69,20 @@ class SignalWaits:
 
         Args:
             names: The signals that can end the wait.
-            step: The name of the wait, or None to name it after its signals.
+            step_name: The name of the wait, or None to name it after its signals.
             annotation: The type as which the signal's value is decoded.
-            is_closing: The user's `close=True`, with which the task closes at the timeout.
+            is_closing: The user's `close=True`: after a timeout, the task rejects further signals.
         """
         signals = self.checked_names(names, count_min=1)
         if is_closing:
             self._raise_if_cannot_close(timeout)
-        name = self._generate_name(signals) if step is None else self._attempt.checked_name(step)
+        if step_name is None:
+            name = self._generate_name(signals)
+        else:
+            name = self._attempt.checked_name(step_name)
         item_class = ClosingWaitItem if is_closing else WaitItem
         item = item_class(self._attempt.token, name, *parse_timeout(timeout), signals=signals)
-        received = await self.receive(driver, item, annotation, is_named=step is not None)
+        received = await self.receive(driver, item, annotation, is_named=step_name is not None)
         assert isinstance(received, ReceivedSignal)  # Only `run.first` can end with a job.
         return received
 
@@ -104,8 +107,8 @@ class SignalWaits:
 
         If earlier code waited here for "yes" alone, the wait keeps its recorded name "signal:yes".
         """
-        signal_list = _shortened_with_hash(self._attempt.secrets.text("|".join(signals)))
-        name = self._calls.numbered_name(f"signal:{signal_list}")
+        signals_with_secrets_masked = self._attempt.secrets.text("|".join(signals))
+        name = self._calls.numbered_name(f"signal:{_shortened(signals_with_secrets_masked)}")
         return self._added_signals.adopt_recorded_name_or_diverge(name, signals)
 
     async def receive(
@@ -139,7 +142,7 @@ class SignalWaits:
             if decoded is not None:
                 return ReceivedSignal(record.signal, decoded.value)
             skipped_count += 1  # The signal was malformed, so wait for the next one.
-            next_wait_name = f"{_shortened_with_hash(first_wait_name)} ({skipped_count + 1})"
+            next_wait_name = f"{_shortened(first_wait_name)} ({skipped_count + 1})"
             item = structs.replace(item, name=next_wait_name)
             record = await self._waits.wait(driver, item, kinds, annotation)
         return record
@@ -147,13 +150,12 @@ class SignalWaits:
 
 def _kinds_that_can_end(item: WaitItem) -> list[StepKind]:
     """Return the kinds of event that can end a wait for signals."""
-    is_race = item.is_first
-    if is_race:  # The wait is a `run.first`, which a finished job can end too.
+    if item.is_first:  # The wait is a `run.first`, which a finished job can end too.
         return [StepKind.SIGNAL, StepKind.TIMEOUT, StepKind.TASKS]
     return [StepKind.SIGNAL, StepKind.TIMEOUT]
 
 
-def _shortened_with_hash(text: str) -> str:
+def _shortened(text: str) -> str:
     """Shorten a part of a step name, and keep it unique with its hash."""
     if len(text) <= _NAMES_CHARACTERS_MAX:
         return text

@@ -48,7 +48,7 @@ class _SuspensionPlan(NamedTuple):
 
     open_waits: list[DurableOperation]
     """The task's open sleeps, signal waits and joins when the plan was made."""
-    combined_request: AnyWaitItem | None
+    wait_for_any_request: AnyWaitItem | None
     """The request to wait until any of them ends, or None if they cannot be combined."""
     suspension: Stop
     """The stop that ends the run, with the request that the worker then sends."""
@@ -82,8 +82,8 @@ class Suspender:
     ) -> RecordedStep:
         """Suspend the task by raising `Suspended`, or return a signal that has already arrived.
 
-        Subtasks may be waiting for "a" and "b" at once. One of them takes an arrived signal for
-        both, and stores it as the `new_record` of the right wait. The other wait stays in the loop.
+        Subtasks may be waiting for "a" and "b" at once. Whichever takes an arrived signal stores it
+        as the `new_record` of the wait that accepts it. Only that wait leaves its loop.
 
         Args:
             operation: A new wait, or a step in the backoff before its next try.
@@ -92,15 +92,20 @@ class Suspender:
         operation.wait = item
         operation.is_running = False
         while operation.new_record is None:
-            is_ready_to_suspend = await self._prepare_to_suspend(driver, operation)
-            if is_ready_to_suspend:
-                plan = self._plan_suspension_and_warn(driver, operation, item)
-                signal_record = await self._take_arrived_signal_or_suspend(driver, operation, plan)
-                self._deliver_signal_to_its_wait(driver, signal_record, plan.open_waits)
+            is_ready_to_suspend = await self._finish_other_work(driver, operation)
+            if not is_ready_to_suspend:
+                continue  # Meanwhile a signal was delivered, or the task may have begun more work.
+            plan = self._plan_suspension_and_warn(driver, operation, item)
+            signal_record = await self._take_arrived_signal(driver, plan)
+            have_waits_changed = _open_waits(driver, operation) != plan.open_waits
+            if signal_record is None or have_waits_changed or self._state.is_ending:
+                # If a signal was taken, it is not lost, because the next run finds its record.
+                self._state.stop_and_raise(plan.suspension)
+            self._deliver_signal_to_its_wait(driver, signal_record, plan.open_waits)
         return operation.new_record
 
-    async def _prepare_to_suspend(self, driver: StepDriver, wait: DurableOperation) -> bool:
-        """Let a waiting task finish its other work, and return whether it can be suspended now.
+    async def _finish_other_work(self, driver: StepDriver, wait: DurableOperation) -> bool:
+        """Wait for other subtasks, and send unsent records. Return whether to suspend the task now.
 
         After False, the wait must check whether it has a signal, and otherwise call this again.
         """
@@ -123,22 +128,6 @@ class Suspender:
                 "it finish first, or use the async methods, which wait for it"
             )
 
-    async def _take_arrived_signal_or_suspend(
-        self, driver: StepDriver, operation: DurableOperation, plan: _SuspensionPlan
-    ) -> RecordedStep:
-        """Return the record of an arrived signal that ends an open wait, or raise `Suspended`.
-
-        Args:
-            operation: The wait or backoff that is about to suspend the task.
-        """
-        signal_record = await self._take_arrived_signal(driver, plan)
-        # A subtask may have started or cancelled a wait during that request.
-        have_waits_changed = _open_waits(driver, operation) != plan.open_waits
-        if signal_record is None or have_waits_changed or self._state.is_ending:
-            # If a signal was taken, it is not lost, because the next run finds its record.
-            self._state.stop_and_raise(plan.suspension)
-        return signal_record
-
     # ------------------------------------------------------------ the request
 
     def _plan_suspension_and_warn(
@@ -152,10 +141,11 @@ class Suspender:
         """
         waits = _open_waits(driver, operation)
         self._warn_if_no_wait_is_awaited(item, waits)
-        position = self._outbox.take_position()  # The cluster records the end of the wait there.
-        combined_request = self._request_for_all_waits(waits, position)
         self._warn_if_waits_will_be_sequential(waits)
 
+        position = self._outbox.take_position()  # The cluster records the end of the wait there.
+        # Even if the suspension does not need this request, taking an arrived signal does.
+        combined_request = self._request_for_all_waits(waits, position)
         request: SuspendItem
         if combined_request is not None and _needs_combined_request(operation, combined_request):
             request = combined_request
@@ -174,7 +164,9 @@ class Suspender:
         """
         if not self._can_combine(waits):
             return None
-        encoded_waits = _encode_waits(waits)
+        encoded_waits = [
+            _encode_wait(operation) for operation in waits if operation.wait is not None
+        ]
         name = self._wait_that_receives_cancellation(waits).name  # It names the whole request.
         return AnyWaitItem(self._attempt.token, name, position=position, waits=encoded_waits)
 
@@ -240,20 +232,18 @@ class Suspender:
         Return the signal's new record, or None if the task must be suspended as planned. If the
         request fails, or the task calls another operation meanwhile, the task is suspended at once.
         """
-        request = plan.combined_request  # Only this kind can end a wait without a suspension.
-        if request is None or not self._has_signal_arrived(request):
+        request = plan.wait_for_any_request
+        if request is None:
+            return None  # No open wait accepts a signal, or the nodes are too old for this request.
+        if not any(self._records.signal_arrivals(wait.signals) for wait in request.waits):
             return None
         with self._state.suspend_on_error_or_new_call(plan.suspension):
             encoded_record = await self._recorder.end_wait_without_suspending(driver, request)
-            if encoded_record is None:  # No wait was ended, for example for lack of capacity.
+            if encoded_record is None:  # For example, the cluster is out of capacity.
                 return None
             record = await self._reader.decode_step(driver, encoded_record)
         # Another event, such as a timeout, may have come first. The next run replays its record.
         return record if record.kind is StepKind.SIGNAL else None
-
-    def _has_signal_arrived(self, request: AnyWaitItem) -> bool:
-        """Return whether the task has an unread signal that would end one of these waits."""
-        return any(self._records.signal_arrivals(wait.signals) for wait in request.waits)
 
     def _deliver_signal_to_its_wait(
         self, driver: StepDriver, signal_record: RecordedStep, waits: Sequence[DurableOperation]
@@ -300,16 +290,12 @@ def _items_of(waits: Sequence[DurableOperation]) -> list[WaitItem]:
     return [operation.wait for operation in waits if operation.wait is not None]
 
 
-def _encode_waits(waits: Sequence[DurableOperation]) -> list[OpenWait]:
-    """Convert waits to the protocol's form, each with its note and the type of its signal."""
-    return [
-        structs.replace(
-            encoded, note=notes.encode(operation.note), value_type=operation.signal_type
-        )
-        for operation in waits
-        if operation.wait is not None
-        for encoded in waits_of(operation.wait)
-    ]
+def _encode_wait(operation: DurableOperation) -> OpenWait:
+    """Return a waiting operation in the protocol's form, with its note and its signal's type."""
+    assert operation.wait is not None
+    (encoded,) = waits_of(operation.wait)  # A `WaitItem` describes exactly one wait.
+    note = notes.encode(operation.note)
+    return structs.replace(encoded, note=note, value_type=operation.signal_type)
 
 
 def _is_awaited(asyncio_task: Any) -> bool:

@@ -75,8 +75,8 @@ class Waits:
         name = self._attempt.checked_name(name)
         item = WaitItem(self._attempt.token, name, *parse_timeout(duration))
         is_new_async_sleep = not driver.is_blocking and not self._cursor.has_record_to_replay(name)
-        # Warn if the task races a new async sleep against a step, which the sleep can never win.
-        with self._sleep_races.watching(item) if is_new_async_sleep else nullcontext():
+        warn_if_used_as_step_timeout = self._sleep_races.warn_if_used_as_step_timeout
+        with warn_if_used_as_step_timeout(item) if is_new_async_sleep else nullcontext():
             await self.wait(driver, item, (StepKind.SLEEP,))
 
     async def wait(
@@ -112,9 +112,9 @@ class Waits:
             before_return=partial(self._reconcile_with_changed_code, driver, item),
         )
         record = value_or_raise(outcome)
-        may_raise_wait_timeout_or_task_failed = record.kind in (StepKind.TIMEOUT, StepKind.TASKS)
-        if may_raise_wait_timeout_or_task_failed:
-            self._watch_subtask_for_retry_decision(driver)
+        # A timeout raises below, and a wait for child tasks raises later if a child has failed.
+        if record.kind in (StepKind.TIMEOUT, StepKind.TASKS):
+            self._save_exception_if_subtask_fails(driver)
         if record.kind is StepKind.TIMEOUT:
             if record.is_cancel_request:  # The cluster stores a graceful cancellation as a timeout.
                 self._begin_graceful_cancellation(driver)
@@ -147,13 +147,16 @@ class Waits:
     async def _reconcile_with_changed_code(
         self, driver: StepDriver, item: WaitItem, record: StepRecord
     ) -> None:
-        """Before a wait's record is replayed, handle a deployment that has changed the wait."""
-        # For example, the record is a timeout, but the wait no longer has one.
-        self._added_signals.diverge_if_timeout_of_other_wait(item, record)
+        """Check and update a wait's record before its replay, as the wait may have been changed."""
+        self._added_signals.diverge_if_recorded_timeout_does_not_fit(item, record)
         # For example, "a" has woken the task, but the wait now accepts "b", which arrived first.
-        await self._added_signals.replace_with_earlier_signal(driver, item.signals, record)
+        replacement = await self._added_signals.replace_with_earlier_signal(
+            driver, item.signals, record
+        )
+        if replacement is not None:
+            record.stored = replacement
 
-    def _watch_subtask_for_retry_decision(self, driver: StepDriver) -> None:
+    def _save_exception_if_subtask_fails(self, driver: StepDriver) -> None:
         """If a subtask has called this wait, save any exception that later ends that subtask.
 
         Whether the task is retried depends on the exception's `__context__`, such as the wait's
@@ -192,8 +195,8 @@ def parse_timeout(timeout: Timeout) -> WaitLimit:
 def _describe_missing_event(item: WaitItem) -> str:
     """Describe what did not happen before a wait timed out, as in "no signal 'a' arrived"."""
     no_signal = f"no signal {' or '.join(map(repr, item.signals))} arrived"
-    is_race = item.is_first  # `run.first` needs one finished task, and `run.join` needs all.
-    no_tasks = "no task finished" if is_race else "the tasks did not finish"
+    # `run.first` needs one finished task, and `run.join` needs all.
+    no_tasks = "no task finished" if item.is_first else "the tasks did not finish"
     if item.signals and item.tasks:
         return f"{no_signal} and {no_tasks}"
     return no_signal if item.signals else no_tasks
