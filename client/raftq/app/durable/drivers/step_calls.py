@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from types import TracebackType
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from raftq.app.durable.drivers import thread_pool
@@ -60,19 +60,25 @@ class StepInterrupted(BaseException):
     __module__ = "raftq.app.running.durable.step_threads"  # Stored errors contain this name.
 
 
+class _InterruptResult(NamedTuple):
+    must_retry: bool
+    """Whether the function was at a place where an interrupt is unsafe, so nothing was done."""
+    signalled_subprocesses: list[started_programs.Program]
+
+
 class ThreadedCall(HelperCall):
     """One call of a function in a thread of the pool, with its creator's context variables.
 
     Args:
         work: The function with its arguments.
-        callers: The functions that call user code. An interrupt raises `StepInterrupted` only in
-            the code that they call.
+        user_code_callers: The functions that call user code. An interrupt raises `StepInterrupted`
+            only in the code that they call.
         is_stoppable: Whether abandoning the call interrupts it. Otherwise a function that has
             started runs to its end, unless its attempt fails at its time limit.
     """
 
-    def __init__(self, work: Call, callers: Callers, is_stoppable: bool = True) -> None:
-        super().__init__(StepInterrupted, callers)
+    def __init__(self, work: Call, user_code_callers: Callers, is_stoppable: bool = True) -> None:
+        super().__init__(StepInterrupted, user_code_callers)
         self.is_stoppable: Final = is_stoppable
         self._function_with_arguments = work
         self._context = copy_context()
@@ -106,29 +112,36 @@ class ThreadedCall(HelperCall):
         self.is_abandoned = True
         if not self.is_stoppable:
             return
-        terminated_programs = self.interrupt()
-        if terminated_programs is None:  # The function is at a place where an interrupt is unsafe.
+        result = self._try_interrupt()
+        if result.must_retry:  # The function is at a place where an interrupt is unsafe.
             _in_background(self._retry_interrupt_until_delivered)
-        elif terminated_programs:  # Its subprocesses were sent SIGTERM, which they may ignore.
-            _in_background(lambda: self._kill_after_grace_period(terminated_programs))
+        elif result.signalled_subprocesses:  # They were sent SIGTERM, which they may ignore.
+            _in_background(lambda: self._kill_after_grace_period(result.signalled_subprocesses))
+
+    def _try_interrupt(self) -> _InterruptResult:
+        """Interrupt the function and send SIGTERM to its subprocesses, if that is safe now."""
+        signalled = self.interrupt()
+        return _InterruptResult(
+            must_retry=signalled is None, signalled_subprocesses=signalled or []
+        )
 
     def _retry_interrupt_until_delivered(self) -> None:
         """Interrupt the function once it reaches a safe place, and then end its subprocesses."""
         delay = _RETRY_SECONDS
         while True:
             time.sleep(delay)
-            terminated_programs = self.interrupt()
-            if terminated_programs is not None:  # None means that the place was still unsafe.
+            result = self._try_interrupt()
+            if not result.must_retry:
                 break
             delay = min(delay * 1.1, _RETRY_SECONDS_MAX)
-        if terminated_programs:
-            self._kill_after_grace_period(terminated_programs)
+        if result.signalled_subprocesses:  # They were sent SIGTERM, which they may ignore.
+            self._kill_after_grace_period(result.signalled_subprocesses)
 
-    def _kill_after_grace_period(self, terminated_programs: list[started_programs.Program]) -> None:
+    def _kill_after_grace_period(self, subprocesses: list[started_programs.Program]) -> None:
         """Give subprocesses that were sent SIGTERM time to exit, and kill those that remain."""
-        started_programs.log_stopped(terminated_programs, {})
+        started_programs.log_stopped(subprocesses, {})
         time.sleep(_KILL_SECONDS)
-        started_programs.kill(terminated_programs)
+        started_programs.kill(subprocesses)
 
     def _call_and_store_outcome(self) -> None:
         """Call the function in the pool's thread, and keep its value or exception for `result`."""
@@ -167,15 +180,14 @@ def _in_background(work: Callable[[], None]) -> None:
 def call(name: str, work: Call, timeout_seconds: float | None) -> object:
     """Call a step's function: in this thread, or in another one if it has a timeout.
 
-    To stop a task, the worker may interrupt the user code that this function calls directly.
-
     Raises:
         StepTimeout: The function did not return in time.
     """
     if timeout_seconds is None:
         function, args, kwargs = work
+        # Keep this call out of helpers: the worker can interrupt what `call` calls directly.
         return function(*args, **kwargs)
-    threaded = ThreadedCall(work, CALLERS)
+    threaded = ThreadedCall(work, user_code_callers=CALLERS)
     finished = threading.Lock()  # It serves as an event: the pool's thread releases it at the end.
     finished.acquire()
     try:
@@ -228,6 +240,8 @@ def _is_async_function(function: Callable[..., object]) -> bool:
 
 def _thread_slots_of_attempt() -> asyncio.Semaphore:
     """Return the semaphore that limits the threads of the current attempt."""
+    # A semaphore works on only one event loop. The dictionary is weak, so an entry lasts only while
+    # a step uses the semaphore, and that step keeps both ids from being reused.
     key = id(current_run.get()), id(asyncio.get_running_loop())
     return _thread_slots_by_attempt.setdefault(key, asyncio.Semaphore(ATTEMPT_THREADS_MAX))
 

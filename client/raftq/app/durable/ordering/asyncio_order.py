@@ -36,8 +36,10 @@ def _wrap_wait(wait: Callable[..., Any]) -> Callable[..., Any]:
     async def ordered_wait(fs: Any, **options: Any) -> Any:
         is_iterator = hasattr(fs, "__next__")
         futures: Any = list(fs) if is_iterator else fs  # The argument is iterated twice.
-        if options.get("timeout") is not None:
-            _treat_previous_timeout_as_polling()
+        if options.get("timeout") is not None and (turns := _turns_outside_steps()) is not None:
+            # A task that waits with a timeout again is polling. Its last timeout was no deadline,
+            # so a step that has missed that timeout needs no warning.
+            turns.asyncio_waits.clear_last_timeout()
         done, pending = await wait(futures, **options)
         turns = _turns_outside_steps()
         if turns is None:  # This is a step, or no durable task at all.
@@ -47,16 +49,6 @@ def _wrap_wait(wait: Callable[..., Any]) -> Callable[..., Any]:
         return _ordered_like_argument(turns.subtask_order, futures, done, pending)
 
     return ordered_wait
-
-
-def _treat_previous_timeout_as_polling() -> None:
-    """Suppress a durable task's warning that a step has missed the timeout of `asyncio.wait`.
-
-    The task is calling `asyncio.wait` with a timeout again. It is therefore only polling, and the
-    previous timeout was no deadline. Outside of a durable task, this does nothing.
-    """
-    if (turns := _turns_outside_steps()) is not None:
-        turns.asyncio_waits.stop_warning_about_last_timeout()
 
 
 def _ordered_like_argument(

@@ -28,7 +28,7 @@ class AsyncioWaits:
         self._attempt: Final = attempt
         self._state: Final = state
         self._sleep_races: Final = sleep_races
-        self._has_just_timed_out = False
+        self._has_timed_out_since_last_operation = False
         """Whether an `asyncio.wait` has timed out since the last call or end of an operation."""
         self._has_returned_suspended_subtask = False
         """Whether an `asyncio.wait` has returned a subtask that raised `Suspended`."""
@@ -44,24 +44,25 @@ class AsyncioWaits:
         waits_for_all = return_when in (None, asyncio.ALL_COMPLETED)
         has_timed_out = len(pending) > 0 and (waits_for_all or len(done) == 0)
         if has_timed_out:
-            self._has_just_timed_out = True
+            self._has_timed_out_since_last_operation = True
             self._state.has_asyncio_wait_timed_out = True  # This one lasts for the whole run.
         elif return_when == asyncio.FIRST_COMPLETED:
             self._sleep_races.on_asyncio_wait_returned(pending)
 
     def warn_if_step_ended_after_timeout(self, ended: DurableOperation) -> None:
-        """Warn if a new step has ended, and an `asyncio.wait` timed out just before that.
+        """Warn if a new step is the first operation to end after an `asyncio.wait` timed out.
 
         The timeout is not recorded, and a replayed step takes no time. In a replay, `asyncio.wait`
-        would therefore return the finished step instead of timing out.
+        would therefore return the finished step instead of timing out. The step is only assumed to
+        be one that `asyncio.wait` was waiting for.
         """
         has_recorded_value_in_this_run = ended.new_record is not None
-        if self._has_just_timed_out and has_recorded_value_in_this_run:
+        if self._has_timed_out_since_last_operation and has_recorded_value_in_this_run:
             self._attempt.warn("timeout_not_recorded", step=ended.name, advice=_TIMEOUT_ADVICE)
 
-    def stop_warning_about_last_timeout(self) -> None:
+    def clear_last_timeout(self) -> None:
         """Let steps end from now on without a warning that they missed the last timeout."""
-        self._has_just_timed_out = False
+        self._has_timed_out_since_last_operation = False
 
     def raise_if_looping_after_run_stopped(self, done: Iterable[asyncio.Future[Any]]) -> None:
         """Raise `Suspended` if the task keeps calling `asyncio.wait` after its run has stopped.

@@ -8,8 +8,6 @@ from raftq.app.durable.run.attempt import DurableAttempt
 
 _BLOCKING_GAP_SECONDS: Final = 0.002
 """A call this soon after another call or a return has not waited for a timer or for I/O."""
-_NO_TIMER_OR_IO: Final = 0
-"""The `Note.woken_at_run_ms` of a call that directly follows an outcome or the start of the run."""
 
 
 class CallTiming:
@@ -21,11 +19,11 @@ class CallTiming:
         """The highest position among the outcomes that the task has received in this run."""
         self._last_call_or_return_at = time.monotonic()
         has_time_passed = attempt.elapsed_ms > _BLOCKING_GAP_SECONDS * 1_000
-        self._woken_at_run_ms = attempt.elapsed_ms if has_time_passed else _NO_TIMER_OR_IO
-        """How long the run had lasted when a timer or I/O last woke the task. All calls until the
-        next return share this time, because one timer may lead to several calls."""
+        self._timer_or_io_ended_at_run_ms = attempt.elapsed_ms if has_time_passed else None
+        """How long the run had lasted when a timer or I/O last woke the task, or None if none has
+        done so since the last operation ended."""
 
-    def on_called(self, note: Note, now: float, *, were_all_coroutines_waiting: bool) -> None:
+    def store_in_note(self, note: Note, now: float, *, were_all_coroutines_waiting: bool) -> None:
         """Store in a new call's note which outcome preceded it, and when a timer or I/O ended.
 
         For example, the task receives outcome 3, awaits `asyncio.sleep(1)`, and calls a step. The
@@ -38,8 +36,9 @@ class CallTiming:
         # A blocking wait, such as `time.sleep`, shows only as a gap in time.
         has_blocked = now - self._last_call_or_return_at > _BLOCKING_GAP_SECONDS
         if were_all_coroutines_waiting or has_blocked:
-            self._woken_at_run_ms = max(self._attempt.elapsed_ms, 1)  # 0 is `_NO_TIMER_OR_IO`.
-        note.woken_at_run_ms = self._woken_at_run_ms
+            self._timer_or_io_ended_at_run_ms = max(self._attempt.elapsed_ms, 1)
+        # One timer may lead to several calls, which share its time. A note stores "no timer" as 0.
+        note.woken_at_run_ms = self._timer_or_io_ended_at_run_ms or 0
         note.called_after_position = self.highest_returned_position
         self._last_call_or_return_at = now
 
@@ -47,7 +46,7 @@ class CallTiming:
         """Remember that the task is receiving the outcome at a position."""
         self.highest_returned_position = max(self.highest_returned_position, position)
 
-    def on_ended(self) -> None:
+    def on_operation_ended(self) -> None:
         """Remember that the next calls follow the end of an operation, and not a timer or I/O."""
         self._last_call_or_return_at = time.monotonic()
-        self._woken_at_run_ms = _NO_TIMER_OR_IO
+        self._timer_or_io_ended_at_run_ms = None

@@ -32,18 +32,18 @@ class IdleDetector:
         self._control: Final = control
         self._check_count = 0
         """The calls of `check` since it last returned True."""
-        self._newest_ignored_callback: ref[asyncio.Handle] | None = None
+        self._newest_skipped_callback: ref[asyncio.Handle] | None = None
         """This callback and the older ones in the loop's queue do not belong to the run. The
         reference is weak, so that a callback is not kept alive after the loop has called it."""
 
-    def ignore_callbacks_queued_so_far(self) -> None:
+    def skip_queued_callbacks_in_next_check(self) -> None:
         """Make `check` faster, by letting it skip the callbacks that are in the loop's queue now.
 
         Call this only while all of the run's coroutines are waiting. All of the queued callbacks
         then belong to other tasks.
         """
         callbacks = self._ready_callbacks
-        self._newest_ignored_callback = ref(callbacks[-1]) if callbacks else None
+        self._newest_skipped_callback = ref(callbacks[-1]) if callbacks else None
 
     def check(self) -> bool:
         """Return whether all of the run's coroutines are waiting for something.
@@ -52,29 +52,26 @@ class IdleDetector:
         after enough of them the coroutines are assumed to be waiting.
         """
         self._check_count += 1
-        are_all_waiting = self._are_all_coroutines_waiting()
-        if are_all_waiting:  # The next series of checks starts afresh.
-            self._check_count = 0
-            self._newest_ignored_callback = None
-        return are_all_waiting
-
-    def _are_all_coroutines_waiting(self) -> bool:
-        """Return whether the loop has nothing to do for this run, or was checked often enough."""
         if self._ready_callbacks is None:  # A loop such as uvloop hides its queue of callbacks.
-            return self._check_count > _CHECKS_WITHOUT_INSPECTION
-        if self._check_count > _CHECKS_MAX:
-            return True  # A coroutine that loops on `asyncio.sleep(0)` would never be waiting.
-        return not self._has_callback_of_run(self._ready_callbacks)
+            are_all_waiting = self._check_count > _CHECKS_WITHOUT_INSPECTION
+        elif self._check_count > _CHECKS_MAX:
+            are_all_waiting = True  # A coroutine that loops on `asyncio.sleep(0)` never waits.
+        else:
+            are_all_waiting = not self._has_callback_of_run(self._ready_callbacks)
+        if are_all_waiting:  # The next series of checks counts from 0, and searches all callbacks.
+            self._check_count = 0
+            self._newest_skipped_callback = None
+        return are_all_waiting
 
     def _has_callback_of_run(self, ready_callbacks: deque[asyncio.Handle]) -> bool:
         """Return whether one of the event loop's next callbacks would continue this run.
 
         Each callback has the context variables of the code that it continues. The callbacks that
-        `ignore_callbacks_queued_so_far` has excluded are not searched.
+        `skip_queued_callbacks_in_next_check` has excluded are not searched.
         """
-        weak_reference = self._newest_ignored_callback
-        newest_ignored_callback = None if weak_reference is None else weak_reference()
-        for context in newest_contexts(ready_callbacks, after=newest_ignored_callback):
+        weak_reference = self._newest_skipped_callback
+        newest_skipped_callback = None if weak_reference is None else weak_reference()
+        for context in newest_contexts(ready_callbacks, after=newest_skipped_callback):
             run_of_callback = context.get(current_run)
             # The loop also serves other tasks. Each run has a `RunControl` that identifies it.
             if run_of_callback is not None and run_of_callback._control is self._control:

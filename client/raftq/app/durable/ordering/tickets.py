@@ -2,7 +2,7 @@
 
 import asyncio
 import heapq
-from collections.abc import Iterable
+from collections.abc import Collection
 from enum import Enum, auto
 from typing import Final, TypeAlias
 
@@ -46,6 +46,11 @@ class TurnTicket(Struct, eq=False):
         """Return whether the operation has asked for this turn, and has not been woken yet."""
         return self.turn is turn and self.wake_up is not None and not self.wake_up.done()
 
+    def leave_queues(self) -> None:
+        """Make the queues to begin and to return skip this ticket, whose entries they keep."""
+        self.turn = None
+        self.place_in_return_queue = None
+
     def was_cancelled_since_call(self) -> bool:
         """Return whether the asyncio task that awaits the operation was cancelled meanwhile."""
         asyncio_task = self.operation.asyncio_task
@@ -87,22 +92,20 @@ class ReturnQueue:
         self._heap.clear()
 
 
-def first_to_suspend(tickets: Iterable[TurnTicket]) -> TurnTicket:
+def first_to_suspend(tickets: Collection[TurnTicket]) -> TurnTicket:
     """Choose the wait that suspends the task: the longest backoff, or else the oldest wait.
 
     A backoff is the pause before a step's next try. With backoffs of 5 s and 30 s, the task is
     suspended for 30 s, after which both steps may try again.
     """
-    # A wait from before a `CancelRequested` comes last, so that it does not block the handler.
-    candidates = sorted(
-        tickets, key=lambda ticket: (ticket.predates_cancel_request, ticket.call_number)
-    )
     backoffs_ms: dict[TurnTicket, int] = {}
-    for ticket in candidates:
+    for ticket in tickets:
         wait = ticket.operation.wait
         assert wait is not None
         if wait.is_backoff:
             backoffs_ms[ticket] = wait.timeout_ms or 0
     if backoffs_ms:
-        return max(backoffs_ms, key=lambda ticket: backoffs_ms[ticket])
-    return candidates[0]
+        longest_ms = max(backoffs_ms.values())
+        tickets = [ticket for ticket in backoffs_ms if backoffs_ms[ticket] == longest_ms]
+    # Among the remaining waits, one from before a `CancelRequested` must not block the handler.
+    return min(tickets, key=lambda ticket: (ticket.predates_cancel_request, ticket.call_number))

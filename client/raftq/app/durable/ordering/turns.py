@@ -10,8 +10,8 @@ while all of the task's coroutines are waiting for something, and in this order 
 """
 
 import asyncio
+import contextvars
 import time
-from contextvars import Context
 from itertools import count
 from typing import Final
 
@@ -102,7 +102,7 @@ class Turns:
             operation.note.is_from_subtask = True
             if asyncio_task is not None:
                 self.subtask_order.on_called(asyncio_task, call_number)
-        self._call_timing.on_called(
+        self._call_timing.store_in_note(
             operation.note, now, were_all_coroutines_waiting=self._are_all_coroutines_waiting
         )
         self._tickets[operation] = TurnTicket(
@@ -112,45 +112,34 @@ class Turns:
             cancelling_count_at_call=asyncio_task.cancelling() if asyncio_task else 0,
         )
         self._stalls.on_call(operation)
-        self._mark_task_code_as_running()
+        self._on_task_progress()
 
     def on_ended(self, operation: DurableOperation) -> None:
         """Stop tracking an operation that returns or raises, and continue with the open ones."""
-        ticket = self._remove_ticket(operation)
+        ticket = self._tickets.pop(operation)
+        ticket.leave_queues()
+        self._waiting_to_suspend.pop(ticket, None)
         self._stalls.on_return(operation)
-        operation.is_cancelled_by_timer = self._would_cancellation_be_from_timer(ticket)
+        # This flag is read only if the operation was cancelled. While all coroutines are waiting,
+        # none is reacting to an outcome, so only a timer or I/O can have cancelled the operation.
+        operation.is_cancelled_by_timer = (
+            self._are_all_coroutines_waiting and not ticket.is_cancelled_by_other_outcome
+        )
         self.asyncio_waits.warn_if_step_ended_after_timeout(operation)
-        self._call_timing.on_ended()
-        self._mark_task_code_as_running()
+        self._call_timing.on_operation_ended()
+        self._on_task_progress()
         has_open_operations = len(self._tickets) > 0
         if has_open_operations and not self._loop.is_closed():
             self._continue_open_operations_after(operation)
         else:
             self._stop_granting_turns()
 
-    def _remove_ticket(self, operation: DurableOperation) -> TurnTicket:
-        """Remove an ended operation's ticket, so that it gets no more turns, and return it."""
-        ticket = self._tickets.pop(operation)
-        # The queues to begin and to return keep their entries, but skip a ticket in this state.
-        ticket.turn = ticket.place_in_return_queue = None
-        self._waiting_to_suspend.pop(ticket, None)
-        return ticket
-
-    def _would_cancellation_be_from_timer(self, ending: TurnTicket) -> bool:
-        """Return whether a timer or I/O is the cause, in case an operation ends by a cancellation.
-
-        The other possible cause is an outcome, such as a step's failure in the same `TaskGroup`.
-        """
-        if ending.is_cancelled_by_other_outcome:
-            return False
-        # While all coroutines are waiting, the task is not reacting to any outcome.
-        return self._are_all_coroutines_waiting
-
-    def _mark_task_code_as_running(self) -> None:
-        """Reset what was true only until the task called an operation, or an operation ended."""
+    def _on_task_progress(self) -> None:
+        """Mark the task as running, because it has called an operation or one has ended."""
         self._are_all_coroutines_waiting = False
         self._is_stalled = False
-        self.asyncio_waits.stop_warning_about_last_timeout()
+        # Only a step that ends directly after a timeout of `asyncio.wait` causes a warning.
+        self.asyncio_waits.clear_last_timeout()
 
     def _stop_granting_turns(self) -> None:
         self._unschedule_turn_check()
@@ -207,7 +196,8 @@ class Turns:
         if is_already_queued:
             return
         if operation.is_new:
-            # A replay must not return this outcome before a call that has preceded it in this run.
+            # The note is about to be recorded. It lets later replays hold this outcome back until
+            # the task has repeated a call that a timer or I/O triggered while the operation ran.
             self._stalls.store_preceding_open_call_in_note(operation)
         self._return_queue.add(ticket, place=operation.order)
 
@@ -216,9 +206,9 @@ class Turns:
 
         After False, the operation must call `wait` for its turn.
         """
-        if not self._check_nothing_else_can_run():
+        if not self._has_no_competitor():
             return False
-        if self._stalls.update_stall_before_begin() > 0:
+        if self._stalls.poll_seconds_until_begin() > 0:
             return False  # The replay is waiting for the task to repeat a recorded call.
         # The calling coroutine now awaits this operation, and all others were already waiting.
         self._are_all_coroutines_waiting = True
@@ -231,28 +221,29 @@ class Turns:
         """
         if operation.loaded_record is not None and operation.loaded_record.is_cancellation:
             return False  # The original run cancelled it, so it waits for the replay to do so too.
-        if not self._check_nothing_else_can_run():
+        if not self._has_no_competitor():
             return False
-        if self._stalls.update_stall_before_return(operation) > 0:
+        if self._stalls.poll_seconds_until_return(operation) > 0:
             return False  # The task has yet to repeat a call that once preceded this outcome.
-        self._idle_detector.ignore_callbacks_queued_so_far()  # None of them belongs to this run.
-        self._mark_outcome_as_returned(operation.position)
+        # No other coroutine of this run is ready, so the next check need not search the same queue.
+        self._idle_detector.skip_queued_callbacks_in_next_check()
+        self._on_coroutine_resumed(operation.position)
         return True
 
-    def _check_nothing_else_can_run(self) -> bool:
-        """Return whether the calling operation is the only open one, and all other coroutines wait.
+    def _has_no_competitor(self) -> bool:
+        """Return whether the calling operation needs no turn, because nothing can run before it.
 
-        The operation then competes with nothing and needs no turn. That is the usual case in a task
-        that awaits one step after another.
+        That is the usual case in a task that awaits one step after another.
         """
         if len(self._tickets) > 1:
-            return False
+            return False  # Another operation is open.
         if not self._deferred_cancellations.is_empty:
-            return False  # A deferred cancellation reaches only an operation that waits for a turn.
+            return False  # A cancellation came too early in the replay, and a turn must deliver it.
+        # Use the result of the last check if it still holds, or else inspect the event loop.
         return self._are_all_coroutines_waiting or self._idle_detector.check()
 
-    def _mark_outcome_as_returned(self, position: int) -> None:
-        """Remember that the task's code is continuing with the outcome at a position."""
+    def _on_coroutine_resumed(self, position: int) -> None:
+        """Remember that a coroutine stops waiting, because it receives an operation's outcome."""
         self._are_all_coroutines_waiting = False
         self._call_timing.on_outcome_returned(position)
 
@@ -307,17 +298,15 @@ class Turns:
         """Return the sleeps, signal waits and joins that can wake the task, in call order.
 
         The backoff before a step's next try is left out. If the task has caught `CancelRequested`
-        and has called new waits since, the waits from before that exception are left out too.
+        and waits again to clean up, the waits that are left over from before must not wake it.
         """
-        all_waits = [
-            ticket
-            for operation, ticket in self._tickets.items()
+        waits = [
+            operation
+            for operation in self._tickets
             if operation.wait is not None and not operation.wait.is_backoff
         ]
-        called_since_cancel_request = [
-            ticket for ticket in all_waits if not ticket.predates_cancel_request
-        ]
-        return [ticket.operation for ticket in called_since_cancel_request or all_waits]
+        current_waits = [wait for wait in waits if not self._tickets[wait].predates_cancel_request]
+        return current_waits if len(current_waits) > 0 else waits
 
     def resume_wait(self, operation: DurableOperation) -> None:
         """Let a signal wait return instead of suspending the task, because its signal has arrived.
@@ -345,8 +334,8 @@ class Turns:
     def _schedule_turn_check(self, delay_seconds: float = 0.0) -> None:
         """Call `_check_for_next_turn` in the next event-loop iteration, or after a delay."""
         self._unschedule_turn_check()
-        # With the run's context, the callback would look like a coroutine that is not waiting.
-        empty_context = Context()
+        # `IdleDetector` takes any callback with this run's context variables for a ready coroutine.
+        empty_context = contextvars.Context()
         if delay_seconds > 0:
             self._scheduled_turn_check = self._loop.call_later(
                 delay_seconds, self._check_for_next_turn, context=empty_context
@@ -385,22 +374,14 @@ class Turns:
         self._deferred_cancellations.on_new_loop_iteration()
 
     def _on_all_coroutines_waiting(self) -> None:
-        """Remember that the task has finished reacting to the last outcome, and what it cancelled.
+        """Remember that the task has finished reacting to the last outcome.
 
-        The cause of a cancellation only helps to decide which failed steps a retry repeats. It is
-        therefore not tracked until a step has failed.
+        Any open operation that is cancelled by now counts as cancelled by that outcome, and not by
+        a timer. For example, a step has failed in a `TaskGroup`, which has cancelled a second step.
         """
         self._are_all_coroutines_waiting = True
-        has_any_step_failed = bool(self._failures.received)
-        if has_any_step_failed:
-            self._attribute_cancellations_to_last_outcome()
-
-    def _attribute_cancellations_to_last_outcome(self) -> None:
-        """Mark the open operations that the task has cancelled in response to the last outcome.
-
-        For example, a step fails in a `TaskGroup`, which cancels a second step. If the second step
-        needs a while to clean up, it would otherwise look as if a timer had cancelled it.
-        """
+        if len(self._failures.received) == 0:
+            return  # The cause of a cancellation matters only for choosing failed steps to retry.
         for ticket in self._tickets.values():
             if ticket.was_cancelled_since_call():
                 ticket.is_cancelled_by_other_outcome = True
@@ -411,7 +392,7 @@ class Turns:
         A stalled replay, which waits for the task to repeat a call, grants nothing until later.
         """
         next_to_return = self._return_queue.first()
-        stall_seconds = self._update_stall_before_turn(next_to_return)
+        stall_seconds = self._poll_stall_seconds(next_to_return)
         self._is_stalled = stall_seconds > 0
         if self._is_stalled:
             self._schedule_turn_check(stall_seconds)
@@ -423,39 +404,40 @@ class Turns:
         elif self._waiting_to_suspend:
             self._let_one_wait_suspend_unless_work_is_running()
 
-    def _update_stall_before_turn(self, next_to_return: TurnTicket | None) -> float:
-        """Return the seconds that the replay still waits for a recorded call or cancellation.
+    def _poll_stall_seconds(self, next_to_return: TurnTicket | None) -> float:
+        """Return how long the replay still waits for the task to repeat a call or a cancellation.
 
         Args:
             next_to_return: The operation whose outcome is due next. If there is none, the next turn
                 is that of a new operation.
         """
         if next_to_return is None:
-            return self._stalls.update_stall_before_begin()
-        seconds_for_missing_call = self._stalls.update_stall_before_return(next_to_return.operation)
+            return self._stalls.poll_seconds_until_begin()
+        seconds_for_missing_call = self._stalls.poll_seconds_until_return(next_to_return.operation)
         if seconds_for_missing_call > 0:
             return seconds_for_missing_call
-        return self._seconds_for_missing_cancellation(next_to_return)
+        return self._seconds_for_task_to_repeat_cancellation(next_to_return)
 
-    def _seconds_for_missing_cancellation(self, ticket: TurnTicket) -> float:
+    def _seconds_for_task_to_repeat_cancellation(self, ticket: TurnTicket) -> float:
         """Return how long to wait for the task to cancel an operation, as the original run did."""
         record = ticket.operation.loaded_record
         if record is None or record.note.cancelled_at_run_ms is None:
             return 0.0  # No earlier run has cancelled it.
         if self._deferred_cancellations.has_cancellation_for(ticket.operation):
             return 0.0  # The task has already cancelled it, and only the delivery is left.
-        expected_at = ticket.called_at + record.note.cancelled_at_run_ms / 1_000
-        return self._stalls.seconds_until_cancellation_is_overdue(expected_at)
+        # If the cancellation came 2 s into the original run, it came at most 2 s after the call.
+        latest_expected_at = ticket.called_at + record.note.cancelled_at_run_ms / 1_000
+        return self._stalls.seconds_until_cancellation_is_overdue(latest_expected_at)
 
     def _let_new_operations_begin(self) -> None:
         """Wake all new operations, so that they run concurrently, and schedule the next turn."""
-        tickets, self._waiting_to_begin = self._waiting_to_begin, []
-        for ticket in tickets:
+        beginning, self._waiting_to_begin = self._waiting_to_begin, []
+        for ticket in beginning:
             if ticket.is_waiting_for(Turn.BEGIN):  # Otherwise it has been cancelled meanwhile.
                 self._wake_without_outcome(ticket)
-        # Beginning schedules no turn by itself, so a queued operation could be left waiting.
-        may_another_operation_be_queued = len(self._tickets) > 1 or bool(self._waiting_to_suspend)
-        if may_another_operation_be_queued:
+        # With several open operations, one may still be queued. An extra check is harmless.
+        has_several_open_operations = len(self._tickets) > 1
+        if has_several_open_operations or len(self._waiting_to_suspend) > 0:
             self._schedule_turn_check()
 
     def _let_one_wait_suspend_unless_work_is_running(self) -> None:
@@ -476,20 +458,22 @@ class Turns:
     def _wake_without_outcome(self, ticket: TurnTicket) -> None:
         """Wake an operation that has more work to do, such as calling a step's function.
 
-        The task's own coroutines receive nothing yet, so they still count as waiting.
+        The task's coroutines still count as waiting, because they receive nothing yet. The event
+        loop's queued callbacks therefore belong to other tasks, and need not be searched again.
         """
-        self._idle_detector.ignore_callbacks_queued_so_far()  # None of them belongs to this run.
-        self._wake_or_cancel(ticket)
+        self._idle_detector.skip_queued_callbacks_in_next_check()
+        self._wake_or_deliver_deferred_cancellation(ticket)
 
     def _wake_with_outcome(self, ticket: TurnTicket) -> None:
-        """Wake an operation that is ready to return, so that the task receives its outcome."""
-        if self._are_all_coroutines_waiting:  # No queued callback belongs to this run then.
-            self._idle_detector.ignore_callbacks_queued_so_far()
-        position, _ = ticket.operation.order
-        self._mark_outcome_as_returned(position)
-        self._wake_or_cancel(ticket)
+        """Wake an operation, so that the task receives its value, failure or cancellation."""
+        if self._are_all_coroutines_waiting:  # The event loop has queued only other tasks' work.
+            self._idle_detector.skip_queued_callbacks_in_next_check()
+        # A replayed cancellation has the position of the preceding outcome here, not its own.
+        received_position, _ = ticket.operation.order
+        self._on_coroutine_resumed(received_position)
+        self._wake_or_deliver_deferred_cancellation(ticket)
 
-    def _wake_or_cancel(self, ticket: TurnTicket) -> None:
+    def _wake_or_deliver_deferred_cancellation(self, ticket: TurnTicket) -> None:
         """End an operation's `wait`: with its deferred cancellation if it has one, or normally."""
         assert ticket.wake_up is not None
         if self._deferred_cancellations.has_cancellation_for(ticket.operation):
