@@ -6,6 +6,7 @@ at an interruption.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
@@ -13,7 +14,7 @@ from typing import Final, NamedTuple
 
 from raftq.app.durable.failures.contexts import ExceptionContexts
 from raftq.app.durable.failures.received import StepFailure
-from raftq.app.durable.failures.tracebacks import handled_exception
+from raftq.app.durable.failures.tracebacks import true_context_of
 from raftq.app.errors import CancelRequested, InvalidStep, TaskFailed, UnreadableResult, WaitTimeout
 from raftq.app.errors.groups import leaves, paths
 
@@ -21,7 +22,7 @@ _OPERATION_ERRORS: Final = (WaitTimeout, TaskFailed, CancelRequested, Unreadable
 """What an operation raises, other than the failure of a step's function."""
 
 
-class Leaf(NamedTuple):
+class UngroupedError(NamedTuple):
     """An exception that is not a group, and the groups that contain it."""
 
     error: BaseException
@@ -29,10 +30,10 @@ class Leaf(NamedTuple):
     """The innermost one is first."""
 
 
-def leaves_with_groups(error: BaseException) -> Iterator[Leaf]:
+def ungroup(error: BaseException) -> Iterator[UngroupedError]:
     """Yield each member of an exception group at any depth, or `error` itself if it is no group."""
     for member, *enclosing_groups in paths(error):
-        yield Leaf(member, enclosing_groups)
+        yield UngroupedError(member, enclosing_groups)
 
 
 @dataclass(slots=True)
@@ -40,10 +41,8 @@ class _Findings:
     """What the search has found along one chain of `__cause__` and `__context__`."""
 
     step_failures: list[StepFailure] = field(default_factory=list[StepFailure])
-    handled_exceptions: list[BaseException | None] = field(
-        default_factory=list[BaseException | None]
-    )
-    """What was being handled when each exception of the chain was raised."""
+    outer_errors: list[Exception] = field(default_factory=list[Exception])
+    """The errors in whose `except` blocks the exceptions of the chain were raised."""
     has_non_step_cause: bool = False
     """Whether the chain has reached an error such as WaitTimeout, or an interruption."""
 
@@ -64,32 +63,33 @@ class CauseSearch:
         self._asyncio_exceptions: Final = contexts.asyncio_exceptions
         self._failures_by_error_id: Final = _index_by_error(received)
 
-    def causes_of(self, leaf: Leaf) -> list[StepFailure]:
-        """Return the nearest step failures that have led to the exception `leaf.error`.
+    def causes_of(self, raised: UngroupedError) -> list[StepFailure]:
+        """Return the nearest step failures that have led to the exception `raised.error`.
 
-        First follow the exception's own `__cause__` and `__context__`. That may find nothing,
-        as when the handler of a failed step does `raise Declined from unrelated`. The search then
-        starts again from each exception that was being handled at the time.
+        The exception's own chain of causes may have none, as when the `except` block for a failed
+        step does `raise Declined from unrelated`. The search then continues with the errors that
+        the surrounding `except` blocks had caught.
         """
+        group_contexts = [group.__context__ for group in raised.enclosing_groups]
+        outer_errors = [context for context in group_contexts if isinstance(context, Exception)]
+        errors_to_search = deque([raised.error, *outer_errors])
         visited_ids: set[int] = set()
-        handled_around_groups = [group.__context__ for group in reversed(leaf.enclosing_groups)]
-        # The last item is searched first, so the search moves outwards from `leaf.error`.
-        starting_points = [*_ordinary_errors(handled_around_groups), leaf.error]
-        while starting_points:
-            findings = self._follow_chain(starting_points.pop(), visited_ids)
-            if findings.step_failures or findings.has_non_step_cause:
+        while errors_to_search:
+            findings = self._follow_chain(errors_to_search.popleft(), visited_ids)
+            if findings.step_failures:
                 return findings.step_failures
-            starting_points += _ordinary_errors(findings.handled_exceptions)
+            if findings.has_non_step_cause:  # For example, a WaitTimeout explains the exception.
+                return []
+            errors_to_search.extendleft(findings.outer_errors)
         return []
 
     def recorded_causes_of_failed_subtasks(self) -> list[StepFailure]:
         """Return the recorded failures that have ended a subtask, directly or through a handler."""
         causes: list[StepFailure] = []
         for exception in self._asyncio_exceptions:
-            has_subtask_failed = not _is_interruption(exception.error)  # A cancelled one has not.
-            if has_subtask_failed:
-                for leaf in leaves_with_groups(exception.error):
-                    causes += self.causes_of(leaf)
+            if not _is_interruption(exception.error):  # A cancelled subtask has not failed.
+                for raised in ungroup(exception.error):
+                    causes += self.causes_of(raised)
         return [cause for cause in causes if cause.is_recorded]
 
     def _follow_chain(self, start: BaseException, visited_ids: set[int]) -> _Findings:
@@ -109,21 +109,23 @@ class CauseSearch:
                 continue
             visited_ids.add(id(error))
             if self._is_raised_by_failed_step(error):
-                findings.step_failures += self._failures_with_error(error)
+                findings.step_failures += self._failures_innermost_first(error)
                 continue
-            if isinstance(error, asyncio.CancelledError):
-                findings.step_failures += self._operations_cancelled_with(error)
-            else:  # No step has raised `error`, so continue with the exception that led to it.
-                context = handled_exception(error, self._received, self._asyncio_exceptions)
-                if (cause_or_context := _cause_or_context_of(error, context)) is not None:
-                    pending += leaves(cause_or_context)
-                    findings.handled_exceptions.append(context)
-            if _can_occur_without_failed_step(error):
+            # An exception such as SystemExit or WaitTimeout occurs without any failed step.
+            if _is_interruption(error) or isinstance(error, _OPERATION_ERRORS):
                 findings.has_non_step_cause = True
+            if isinstance(error, asyncio.CancelledError):
+                findings.step_failures += self._failures_behind_cancellation(error)
+                continue
+            context = true_context_of(error, self._received, self._asyncio_exceptions)
+            if (earlier_error := _cause_or_context_of(error, context)) is not None:
+                pending += leaves(earlier_error)
+                if isinstance(context, Exception):  # `raise … from` may have bypassed the context.
+                    findings.outer_errors.append(context)
         return findings
 
-    def _failures_with_error(self, error: BaseException) -> list[StepFailure]:
-        """Return the failures of the steps that have raised this very object, innermost first.
+    def _failures_innermost_first(self, error: BaseException) -> list[StepFailure]:
+        """Return the failures of the steps that have raised this very exception object.
 
         There are several if a step has let the exception of a nested step propagate.
         """
@@ -131,53 +133,41 @@ class CauseSearch:
 
     def _is_raised_by_failed_step(self, error: BaseException) -> bool:
         """Return whether `error` comes from a step that has failed, rather than been cancelled."""
-        innermost_first = self._failures_with_error(error)
-        return len(innermost_first) > 0 and not innermost_first[0].is_cancellation
+        failures = self._failures_innermost_first(error)
+        return len(failures) > 0 and not failures[0].is_cancellation
 
-    def _operations_cancelled_with(self, error: asyncio.CancelledError) -> list[StepFailure]:
+    def _failures_behind_cancellation(self, error: asyncio.CancelledError) -> list[StepFailure]:
         """Return the failures of the cancelled operations that one CancelledError stands for.
 
-        A timeout around `gather` or a TaskGroup cancels several operations, but only one
-        CancelledError propagates.
+        A timeout around `gather` or a TaskGroup cancels several subtasks, but only one
+        CancelledError propagates. So a cancelled subtask also stands for those cancelled with it.
         """
-        failures_with_error = self._failures_with_error(error)
-        if not failures_with_error:  # `gather` or a TaskGroup has created this CancelledError.
-            return self._cancellations_by_latest_timeout()
-        innermost_failure = failures_with_error[0]
-        if _is_uncaught_cancellation(innermost_failure):  # Other subtasks may be cancelled too.
-            return self._cancelled_by_same_timeout(innermost_failure)
-        # The cancellation was caught inside its asyncio task, so it has affected no other subtask.
-        return list(failures_with_error)
-
-    def _cancellations_by_latest_timeout(self) -> list[StepFailure]:
-        """Return the failures of all operations that the latest timeout around subtasks cancelled.
-
-        Such a timeout is recognized by a cancellation that has ended its asyncio task.
-        """
+        if nested_failures := self._failures_innermost_first(error):
+            innermost = nested_failures[0]
+            if _has_cancellation_ended_asyncio_task(innermost):
+                return self._cancelled_together_with(innermost)
+            return list(nested_failures)  # The cancellation stayed inside one asyncio task.
+        # No operation has raised `error`, so asyncio created it for the subtasks cancelled last.
         for failure in reversed(self._received):
-            if _is_uncaught_cancellation(failure):
-                return self._cancelled_by_same_timeout(failure)
+            if _has_cancellation_ended_asyncio_task(failure):
+                return self._cancelled_together_with(failure)
         return []
 
-    def _cancelled_by_same_timeout(self, last_cancellation: StepFailure) -> list[StepFailure]:
+    def _cancelled_together_with(self, cancellation: StepFailure) -> list[StepFailure]:
         """Return a cancellation and the earlier cancellations by the same timeout, newest first.
 
-        A timeout around `gather` cancels several operations. The task receives no other outcome
-        between these cancellations, so their positions are consecutive.
+        A timeout around `gather` cancels several operations at once, so their outcomes have
+        consecutive positions.
         """
-        failures_up_to_last = self._received[: self._received.index(last_cancellation) + 1]
-        cancellations: list[StepFailure] = []
-        expected_position = last_cancellation.stored.position
-        for failure in reversed(failures_up_to_last):
-            if failure.stored.position != expected_position or not failure.is_cancellation:
+        series = [cancellation]
+        for previous in reversed(self._received[: self._received.index(cancellation)]):
+            oldest = series[-1]
+            is_series_complete = oldest.operation.is_cancelled_by_timer
+            is_consecutive = previous.stored.position == oldest.stored.position - 1
+            if is_series_complete or not is_consecutive or not previous.is_cancellation:
                 break
-            cancellations.append(failure)
-            # Of the operations that one timeout cancels, only the first gets this flag.
-            is_first_of_timeout = failure.operation.is_cancelled_by_timer
-            if is_first_of_timeout:
-                break
-            expected_position -= 1
-        return cancellations
+            series.append(previous)
+        return series
 
 
 def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailure]]:
@@ -203,17 +193,7 @@ def _is_interruption(error: BaseException) -> bool:
     return not isinstance(error, Exception)
 
 
-def _ordinary_errors(exceptions: Sequence[BaseException | None]) -> list[BaseException]:
-    """Return `exceptions` without None, and without interruptions such as CancelledError."""
-    return [error for error in exceptions if error is not None and not _is_interruption(error)]
-
-
-def _can_occur_without_failed_step(error: BaseException) -> bool:
-    """Return whether an exception has a cause of its own, as WaitTimeout and SystemExit do."""
-    return _is_interruption(error) or isinstance(error, _OPERATION_ERRORS)
-
-
-def _is_uncaught_cancellation(failure: StepFailure) -> bool:
+def _has_cancellation_ended_asyncio_task(failure: StepFailure) -> bool:
     """Return whether a failure is a cancellation that its asyncio task has not caught."""
     task = failure.asyncio_task
     return failure.is_cancellation and task is not None and task.cancelled()

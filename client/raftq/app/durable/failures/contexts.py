@@ -5,7 +5,8 @@ attribute. It would then no longer show in which handler the exception was raise
 """
 
 import asyncio
-from contextvars import Context
+import contextvars
+from collections.abc import Callable
 from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple
@@ -15,14 +16,14 @@ from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors.frozen import set_context
 
 
-class AsyncioException(NamedTuple):
+class SavedException(NamedTuple):
     """An exception that has ended an asyncio task, or the cancellation of an operation."""
 
     error: BaseException
-    original_context: BaseException | None
-    """Its `__context__` when it ended the asyncio task. It is None for a cancelled operation."""
     waiting_frames: list[FrameType]
     """The frames in which a TaskGroup or a timeout may raise another exception in its place."""
+    original_context: BaseException | None = None
+    """Its `__context__` when it ended the asyncio task. It is None for a cancelled operation."""
 
 
 class ExceptionContexts:
@@ -30,29 +31,25 @@ class ExceptionContexts:
 
     def __init__(self) -> None:
         self._watched_tasks: Final[set[asyncio.Task[Any]]] = set()
-        self.asyncio_exceptions: Final[list[AsyncioException]] = []
+        self.asyncio_exceptions: Final[list[SavedException]] = []
         """The exceptions that have ended asyncio tasks or cancelled operations, oldest first."""
 
     def save_cancellation(self, error: BaseException) -> None:
-        """Save the cancellation of an operation, with the frames that are awaiting it."""
-        saved = AsyncioException(error, original_context=None, waiting_frames=calling_frames())
-        self.asyncio_exceptions.append(saved)
+        """Save an operation's CancelledError, with the frames that are awaiting the operation.
+
+        `asyncio.timeout` may replace `error` with a TimeoutError in one of these frames. They then
+        link the `except TimeoutError` block to the cancelled operation.
+        """
+        self.asyncio_exceptions.append(SavedException(error, waiting_frames=calling_frames()))
 
     def save_exception_when_done(self, task: asyncio.Task[Any]) -> None:
         """Arrange to save the exception of an asyncio task, if it ends with one."""
         if task in self._watched_tasks:
             return
         self._watched_tasks.add(task)
-        # Waking a coroutine that awaits `task` may overwrite the exception's `__context__`, so our
-        # callback must be first. asyncio only appends, so remove and re-add the other callbacks.
-        other_callbacks = asyncio_internals.done_callbacks(task)
         task_group_owner = asyncio_internals.group_parent(task)
-        save_exception = partial(self._save_exception_if_any, task_group_owner)
-        for callback, _ in other_callbacks:
-            task.remove_done_callback(callback)
-        task.add_done_callback(save_exception, context=Context())
-        for callback, context_variables in other_callbacks:
-            task.add_done_callback(callback, context=context_variables)
+        # Another callback may wake a coroutine that overwrites the exception's `__context__`.
+        _prepend_done_callback(task, partial(self._save_exception_if_any, task_group_owner))
 
     def _save_exception_if_any(
         self, task_group_owner: asyncio.Task[Any] | None, task: asyncio.Task[Any]
@@ -71,7 +68,7 @@ class ExceptionContexts:
             # owner's frames. They are needed to find the `except*` block that handles `error`.
             owner_frames = list(asyncio_internals.waiting_frames(task_group_owner))
         self.asyncio_exceptions.append(
-            AsyncioException(error, original_context=error.__context__, waiting_frames=owner_frames)
+            SavedException(error, owner_frames, original_context=error.__context__)
         )
 
     def restore_original_contexts(self) -> None:
@@ -88,3 +85,13 @@ class ExceptionContexts:
     def clear(self) -> None:
         self._watched_tasks.clear()
         self.asyncio_exceptions.clear()
+
+
+def _prepend_done_callback(task: asyncio.Task[Any], first_callback: Callable[[Any], None]) -> None:
+    """Add a done callback before all others. asyncio only appends, so this re-adds the others."""
+    other_callbacks = asyncio_internals.done_callbacks(task)
+    for callback, _ in other_callbacks:
+        task.remove_done_callback(callback)
+    task.add_done_callback(first_callback, context=contextvars.Context())
+    for callback, context_variables in other_callbacks:
+        task.add_done_callback(callback, context=context_variables)

@@ -9,28 +9,23 @@ that are already loaded, so their properties and methods work as they did the fi
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NoReturn
 
 import msgspec
 
 from raftq.app.durable.failures.exceptions.format import Error
 from raftq.app.durable.failures.exceptions.reader import read_error
-from raftq.app.durable.failures.exceptions.unstored import (
-    MissingClass,
-    OnUnstored,
-    ValuePath,
-    internal_access,
-)
-from raftq.app.durable.failures.exceptions.writer import Detail, ErrorWriter
+from raftq.app.durable.failures.exceptions.unstored import MissingClass, ValuePath, internal_access
+from raftq.app.durable.failures.exceptions.writer import ErrorWriter, SizeLimits
 
 RECORD_BYTES_MAX: Final = 16 * 1024
 _UNCOMPRESSED_BYTES_MAX: Final = 4 * 1024 * 1024
-_ONLY_CLASS: Final = Detail(object_depth_max=0, string_length_max=0, items_max=0)
+_ONLY_CLASS: Final = SizeLimits(object_depth_max=0, string_length_max=0, items_max=0)
 _DETAIL_LEVELS: Final = (
-    Detail(object_depth_max=3, string_length_max=64 * 1024, items_max=1_000),
-    Detail(object_depth_max=3, string_length_max=8 * 1024, items_max=200),
-    Detail(object_depth_max=2, string_length_max=2 * 1024, items_max=50),
-    Detail(object_depth_max=1, string_length_max=256, items_max=10),
+    SizeLimits(object_depth_max=3, string_length_max=64 * 1024, items_max=1_000),
+    SizeLimits(object_depth_max=3, string_length_max=8 * 1024, items_max=200),
+    SizeLimits(object_depth_max=2, string_length_max=2 * 1024, items_max=50),
+    SizeLimits(object_depth_max=1, string_length_max=256, items_max=10),
     _ONLY_CLASS,
 )
 """A record has the first of these levels of detail that fits."""
@@ -60,7 +55,9 @@ def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
 
 
 def rebuild(
-    record: bytes, on_unstored: OnUnstored, on_missing_class: Callable[[str], None] = lambda _: None
+    record: bytes,
+    on_unstored: Callable[[str], NoReturn],
+    on_missing_class: Callable[[str], None] = lambda _: None,
 ) -> BaseException:
     """Return a new exception that behaves like the recorded one.
 
@@ -71,8 +68,8 @@ def rebuild(
         on_missing_class: Called just before `on_unstored`, with the name of a class, if the only
             problem is that this process lacks that class.
     """
-    name_to_report = "exception"  # It gets more precise as the record is decoded.
-    with suppress(Exception), internal_access():
+    name_to_report = "exception"  # An unreadable record does not even reveal the class's name.
+    with suppress(Exception), internal_access():  # Any error continues with the last line.
         uncompressed = zlib.decompressobj().decompress(record, _UNCOMPRESSED_BYTES_MAX)
         error = _decoder.decode(uncompressed)
         class_name = error.mro[0].name
@@ -83,4 +80,4 @@ def rebuild(
         except MissingClass as missing:  # The exception's own class, or that of a group's member.
             name_to_report = str(missing)
             on_missing_class(name_to_report)
-    on_unstored(name_to_report)  # Rebuilding has failed. This call raises.
+    on_unstored(name_to_report)  # Rebuilding has failed. This call never returns.

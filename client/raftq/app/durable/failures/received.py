@@ -101,7 +101,7 @@ class Failures:
                 self._drop_latest_held_failure_if_any(operation.name)
             stored = self.count_and_serialize(operation, operation.position, error, note)
             failure = StepFailure(operation, error, stored, note, is_recorded=False)
-            self._append_to_received(failure)  # `received` lists all failures, recorded or not.
+            self._register_received(failure)  # `received` lists all failures, recorded or not.
             self._held.append(failure)
 
     def _drop_latest_held_failure_if_any(self, step_name: str) -> None:
@@ -114,19 +114,19 @@ class Failures:
         """Add the failure that a replay has raised again from an operation's record."""
         failure = StepFailure(operation, error, record.failure, record.note, is_recorded=True)
         with self._lock:
-            self._append_to_received(failure)
+            self._register_received(failure)
 
-    def _append_to_received(self, failure: StepFailure) -> None:
-        """Append a failure to `received`, and save what links a later exception back to it."""
+    def _register_received(self, failure: StepFailure) -> None:
+        """Number and list a failure, and prepare to recognize it if it later ends the attempt."""
         operation = failure.operation
         failure.sequence_number = self.next_failure_number
         failure.asyncio_task = operation.asyncio_task
         self.received.append(failure)
         self.next_failure_number += 1  # `len(received)` would not count dropped failures.
-        # A timeout or `gather` may replace the exception, or overwrite its `__context__`.
-        if failure.is_cancellation:
+        if failure.is_cancellation:  # A timeout may replace the CancelledError with a TimeoutError.
             self._exception_contexts.save_cancellation(failure.error)
         if operation.asyncio_task is not None and operation.note.is_from_subtask:
+            # Awaiting the subtask may overwrite the `__context__` of the subtask's exception.
             self._exception_contexts.save_exception_when_done(operation.asyncio_task)
 
     def count_and_serialize(

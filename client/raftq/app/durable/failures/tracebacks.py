@@ -12,25 +12,25 @@ from itertools import dropwhile
 from types import FrameType
 from typing import Final
 
-from raftq.app.durable.failures.contexts import AsyncioException
+from raftq.app.durable.failures.contexts import SavedException
 from raftq.app.durable.failures.received import StepFailure
 from raftq.app.durable.run import asyncio_internals
 from raftq.app.errors.groups import leaves
 
 
-def handled_exception(
+def true_context_of(
     error: BaseException,
     step_failures: Sequence[StepFailure],
-    asyncio_exceptions: Sequence[AsyncioException],
+    asyncio_exceptions: Sequence[SavedException],
 ) -> BaseException | None:
     """Return the exception in whose `except` block `error` was raised.
 
-    That is usually `error.__context__`. But Python may overwrite the context after a timeout or a
-    failed asyncio task, with the exception of an outer `except` block. Tracebacks show the truth.
+    That is usually `error.__context__`. But after a timeout or a failed asyncio task, Python may
+    set the context to the exception of an outer `except` block, so the context must be verified.
 
     Args:
         step_failures: The failures of operations in this run, oldest first.
-        asyncio_exceptions: What has ended asyncio tasks or cancelled operations, oldest first.
+        asyncio_exceptions: The errors of subtasks and of cancelled operations, oldest first.
     """
     context = error.__context__
     if context is None:
@@ -38,14 +38,14 @@ def handled_exception(
     if not step_failures:  # A wrong context matters only if it can hide the failure of a step.
         return context
     failures_newest_first = list(reversed(step_failures))
-    if is_from_timeout(error):  # `asyncio.timeout` raises while it handles a CancelledError.
+    if is_from_timeout(error):  # The true context of a TimeoutError is a CancelledError.
         return _cancellation_behind_timeout(error, context, failures_newest_first)
     # `error` cannot have been raised in a handler of itself, or of a group that contains it.
-    others_newest_first = [
-        other for other in reversed(asyncio_exceptions) if error not in leaves(other.error)
+    possible_contexts = [
+        saved for saved in reversed(asyncio_exceptions) if error not in leaves(saved.error)
     ]
-    handler = _Handler(error, context, failures_newest_first, others_newest_first)
-    return handler.infer_original_exception()
+    except_block = _ExceptBlock(error, context, failures_newest_first, possible_contexts)
+    return except_block.infer_caught_exception()
 
 
 def is_from_timeout(error: BaseException) -> bool:
@@ -74,18 +74,18 @@ def _cancellation_behind_timeout(
     return asyncio.CancelledError()
 
 
-class _Handler:
+class _ExceptBlock:
     """The `except` block that has raised an error, as far as tracebacks reveal it.
 
     If `pay()` catches B and raises C, the frame of `pay` is in both tracebacks. An exception that
-    was caught further up shares only an outer frame with C. So the handler is in the deepest frame
+    was caught further up shares only an outer frame with C. So the block is in the deepest frame
     that the error shares with an earlier exception, or with the code that was waiting for one.
 
     Args:
-        raised: The exception that the handler has raised.
+        raised: The exception that the block has raised.
         context: `raised.__context__`, which Python may have overwritten.
         step_failures: The failures of operations in this run, newest first.
-        asyncio_exceptions: What has ended asyncio tasks or cancelled operations, newest first.
+        asyncio_exceptions: The errors of subtasks and of cancelled operations, newest first.
     """
 
     def __init__(
@@ -93,82 +93,63 @@ class _Handler:
         raised: BaseException,
         context: BaseException,
         step_failures: Sequence[StepFailure],
-        asyncio_exceptions: Sequence[AsyncioException],
+        asyncio_exceptions: Sequence[SavedException],
     ) -> None:
         self._raised_traceback: Final = _Traceback(raised)
-        self._reported_context: Final = context
+        self._python_context: Final = context
         self._failures_newest_first: Final = step_failures
         self._asyncio_exceptions: Final = asyncio_exceptions
         earlier_stacks = [_frames_of(context)]
         for earlier in asyncio_exceptions:
             earlier_stacks += [_frames_of(earlier.error), earlier.waiting_frames]
-        self._handler_stack: Final = max(earlier_stacks, key=self._raised_traceback.shared_depth)
-        """The earlier stack that includes the handler's frame."""
-        self._handler_depth: Final = self._raised_traceback.shared_depth(self._handler_stack)
+        self._block_stack: Final = max(earlier_stacks, key=self._raised_traceback.shared_depth)
+        """The earlier stack that includes the frame of this `except` block."""
+        self._block_depth: Final = self._raised_traceback.shared_depth(self._block_stack)
 
-    def infer_original_exception(self) -> BaseException:
+    def infer_caught_exception(self) -> BaseException:
         """Return the exception that has led the task into this `except` block.
 
-        After a TaskGroup, the result is a new ExceptionGroup with the errors of its subtasks. After
-        a timeout, the result is the exception that the TimeoutError has replaced.
+        That is normally the known exception whose traceback best matches that of the error which
+        the block has raised. But a TaskGroup or a timeout raises a new exception, unknown to raftq.
         """
-        if (caught := self._exception_caught_directly()) is not None:
-            return caught
-        # No known exception has reached the handler, so a TaskGroup or a timeout has replaced it.
-        if group_members := self._errors_of_awaited_task_group():
-            return BaseExceptionGroup("", group_members)
-        return self._exception_replaced_by_timeout()
-
-    def _exception_caught_directly(self) -> BaseException | None:
-        """Return the earlier exception that has itself propagated to this `except` block, if any.
-
-        Python's `__context__` is the answer, unless another traceback matches better.
-        """
-        other_errors = self._asyncio_and_step_errors(self._failures_that_may_override_context())
-        non_cancellations = [
-            error for error in other_errors if not isinstance(error, asyncio.CancelledError)
+        best_match = self._raised_traceback.best_match(self._errors_that_block_may_have_caught())
+        if self._has_propagated_to_block(best_match):
+            return best_match
+        # If the block's code was awaiting a TaskGroup, it has caught the errors of the subtasks.
+        errors_of_awaited_subtasks = [
+            saved.error
+            for saved in self._asyncio_exceptions
+            if saved.waiting_frames == self._block_stack
         ]
-        best_match = self._raised_traceback.best_match([self._reported_context, *non_cancellations])
-        return best_match if self._has_propagated_to_handler(best_match) else None
+        if errors_of_awaited_subtasks:
+            return BaseExceptionGroup("", errors_of_awaited_subtasks)
+        # Otherwise, it has caught a TimeoutError. Return the exception that this has replaced.
+        known_errors = [saved.error for saved in self._asyncio_exceptions]
+        known_errors += [failure.error for failure in self._failures_newest_first]
+        return self._raised_traceback.best_match(known_errors)
 
-    def _failures_that_may_override_context(self) -> Sequence[StepFailure]:
-        """Return the step failures that this block may have caught instead of `__context__`."""
-        if not self._has_propagated_to_handler(self._reported_context):
-            return self._failures_newest_first  # `__context__` is certainly wrong.
-        # `__context__` looks right. But a timeout around subtasks overwrites it without leaving
-        # frames to compare, so the failures from before a cancellation remain candidates.
-        return _last_cancellation_and_older_failures(self._failures_newest_first)
-
-    def _errors_of_awaited_task_group(self) -> list[BaseException]:
-        """Return the exceptions of the subtasks whose TaskGroup this handler's code has awaited."""
+    def _errors_that_block_may_have_caught(self) -> list[BaseException]:
+        """Return Python's `__context__`, and the errors of subtasks and steps as alternatives."""
+        failures = self._failures_newest_first
+        if self._has_propagated_to_block(self._python_context):
+            # The context is plausible. A timeout may still have overwritten it, but only for steps
+            # that failed before the timeout, so skip the failures after the latest cancellation.
+            failures = list(dropwhile(lambda failure: not failure.is_cancellation, failures))
+        alternatives = [saved.error for saved in self._asyncio_exceptions]
+        alternatives += [failure.error for failure in failures]
+        # A timeout replaces its CancelledError with a TimeoutError before the block can catch it.
         return [
-            exception.error
-            for exception in self._asyncio_exceptions
-            if exception.waiting_frames == self._handler_stack
+            self._python_context,
+            *[error for error in alternatives if not isinstance(error, asyncio.CancelledError)],
         ]
 
-    def _exception_replaced_by_timeout(self) -> BaseException:
-        """Return the exception, usually a CancelledError, that a timeout hid from this block."""
-        errors_and_cancellations = self._asyncio_and_step_errors(self._failures_newest_first)
-        return self._raised_traceback.best_match(errors_and_cancellations)
+    def _has_propagated_to_block(self, exception: BaseException) -> bool:
+        """Return whether an earlier exception has passed through the frame of this `except` block.
 
-    def _asyncio_and_step_errors(self, step_failures: Sequence[StepFailure]) -> list[BaseException]:
-        """Return what has ended asyncio tasks or cancelled operations, then the steps' errors."""
-        asyncio_errors = [exception.error for exception in self._asyncio_exceptions]
-        return asyncio_errors + [failure.error for failure in step_failures]
-
-    def _has_propagated_to_handler(self, exception: BaseException) -> bool:
-        """Return whether an exception's traceback includes the frame of this `except` block."""
-        # Depth 0 is the outermost frame. An exception that missed the handler shares only callers.
-        exception_depth = self._raised_traceback.shared_depth(_frames_of(exception))
-        return exception_depth >= self._handler_depth
-
-
-def _last_cancellation_and_older_failures(
-    newest_first: Sequence[StepFailure],
-) -> list[StepFailure]:
-    """Return the last cancellation and the older failures, or nothing if none is a cancellation."""
-    return list(dropwhile(lambda failure: not failure.is_cancellation, newest_first))
+        Depths are indexes into the traceback of the error that the block has raised, outermost
+        frame first. An exception that missed the block shares only frames of a lower depth.
+        """
+        return self._raised_traceback.shared_depth(_frames_of(exception)) >= self._block_depth
 
 
 class _Traceback:

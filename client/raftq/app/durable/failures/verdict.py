@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from raftq.app.durable.failures.causes import CauseSearch, leaves_with_groups
+from raftq.app.durable.failures.causes import CauseSearch, ungroup
 from raftq.app.durable.failures.contexts import ExceptionContexts
 from raftq.app.durable.failures.received import StepFailure
 from raftq.app.durable.failures.tracebacks import is_from_timeout
@@ -23,9 +23,9 @@ from raftq.protocol.steps import FailedStep
 class Decision(Enum):
     """What happens after a step's failure has escaped."""
 
+    RERUN_STEP_IF_TRIES_LEFT = auto()
+    """No operation has acted on the failure, so the step runs again, unless it has no try left."""
     RERUN_STEP = auto()
-    """The step runs again, because no operation has acted on its failure."""
-    RERUN_STEP_UNCONDITIONALLY = auto()
     """The step runs again, because of `RetryLater`, or because another such step made it fail."""
     RERUN_STEP_WITH_WARNING = auto()
     """The step runs again, with a warning, although a lenient task has acted on its failure."""
@@ -43,7 +43,7 @@ class Withdrawal(NamedTuple):
     """A failure that replays must not raise, so that its step runs again."""
 
     record: FailedStep
-    has_dependents: bool
+    may_have_been_handled: bool
     """Whether a later operation, such as a refund, may have acted on the failure."""
 
 
@@ -57,8 +57,7 @@ class Verdict:
     @property
     def ends_task(self) -> bool:
         """Whether the task is dead, by a decision or because a step has used up its own tries."""
-        # These steps would run again, unless they have reached `run.options(max_attempts=…)`.
-        failures_to_retry = self._failures_with(Decision.RERUN_STEP)
+        failures_to_retry = self._failures_with(Decision.RERUN_STEP_IF_TRIES_LEFT)
         has_used_up_tries = any(failure.note.is_last_try for failure in failures_to_retry)
         return has_used_up_tries or bool(self._failures_with(Decision.END_TASK))
 
@@ -84,19 +83,17 @@ class Verdict:
     def withdrawals(self) -> Iterator[Withdrawal]:
         """Yield the failures to withdraw, so that the next attempt runs their steps again.
 
-        A withdrawn failure is stored only to show that its step has started. So a failure is
-        yielded even if it has only been held in memory so far.
+        A withdrawn failure is stored to show that its step has started, but no replay raises it.
         """
         for failure in self.failures_to_rerun():
             for earlier_try in failure.operation.failed_tries:
-                # The task never received the failure of this try, so nothing can depend on it.
-                yield Withdrawal(earlier_try.failure, has_dependents=False)
-            if failure.is_cancellation and not failure.is_recorded:
-                # No replay raises this cancellation anyway. Storing every one from a large
-                # TaskGroup could use up the task's limit of failures.
-                continue
-            # A failure is recorded only once a later operation may have acted on it.
-            yield Withdrawal(failure.stored, has_dependents=failure.is_recorded)
+                # The task never received the failure of this try.
+                yield Withdrawal(earlier_try.failure, may_have_been_handled=False)
+            if failure.is_recorded:  # It was recorded because the task continued after it.
+                yield Withdrawal(failure.stored, may_have_been_handled=True)
+            # Unrecorded cancellations from a large TaskGroup could use up the limit of failures.
+            elif not failure.is_cancellation:
+                yield Withdrawal(failure.stored, may_have_been_handled=False)
 
 
 def decide(
@@ -116,15 +113,15 @@ def decide(
     """
     search = CauseSearch(received, contexts)
     verdict = Verdict(decisions=[])
-    for leaf in leaves_with_groups(error):
-        for failure in search.causes_of(leaf):
-            decision = _decision_for(failure, leaf.error, is_strict=is_strict)
+    for raised in ungroup(error):
+        for failure in search.causes_of(raised):
+            decision = _decision_for(failure, raised.error, is_strict=is_strict)
             verdict.decisions.append((failure, decision))
     # If a step runs again, the failures that followed from its failure must not be replayed.
     failures_to_rerun = verdict.failures_to_rerun()
     for failure in _with_resulting_failures(failures_to_rerun, received):
         if failure not in failures_to_rerun:
-            verdict.decisions.append((failure, Decision.RERUN_STEP_UNCONDITIONALLY))
+            verdict.decisions.append((failure, Decision.RERUN_STEP))
     return verdict
 
 
@@ -135,29 +132,21 @@ def _decision_for(failure: StepFailure, raised: BaseException, *, is_strict: boo
         raised: The exception that has ended the attempt. Either the step itself has raised it, or
             an `except` block that has caught the step's exception.
     """
-    is_from_handler = raised not in leaves(failure.error)
-    if is_from_handler and isinstance(raised, RetryLater):  # The handler wants a retry.
-        return Decision.RERUN_STEP_UNCONDITIONALLY
-    if not failure.is_recorded:  # No later operation has acted on the failure.
+    is_from_except_block = raised not in leaves(failure.error)
+    if is_from_except_block and isinstance(raised, RetryLater):
         return Decision.RERUN_STEP
+    if not failure.is_recorded:  # No later operation has acted on the failure.
+        return Decision.RERUN_STEP_IF_TRIES_LEFT
+    # The task has acted on the failure, for example with a refund in its `except` block.
     if is_strict:
-        return _strict_decision_for_recorded(failure, raised)
-    # An `@app.task` runs the step again, unless its tries are used up or its handler gives up.
-    has_handler_given_up = is_from_handler and isinstance(raised, DoNotRetry)
-    if failure.note.is_last_try or has_handler_given_up:
+        # An `@app.durable` keeps the step failed. DoNotRetry, `raise` or `raise … from error` gives
+        # up. Any other exception, such as a network error in the refund, retries only the block.
+        has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
+        return Decision.END_TASK if has_given_up else Decision.RERUN_ONLY_HANDLER
+    # An `@app.task` runs the step again if it can, and warns that the refund has already happened.
+    if failure.note.is_last_try or (is_from_except_block and isinstance(raised, DoNotRetry)):
         return Decision.END_TASK
     return Decision.RERUN_STEP_WITH_WARNING
-
-
-def _strict_decision_for_recorded(failure: StepFailure, raised: BaseException) -> Decision:
-    """Decide how an `@app.durable` continues after a handler of `failure` has ended in `raised`.
-
-    The handler may have run a refund, so the step must stay failed.
-    """
-    # A handler gives up with DoNotRetry, `raise` or `raise … from error`. Any other exception, such
-    # as a network error during the refund, only means that the handler must be retried.
-    has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
-    return Decision.END_TASK if has_given_up else Decision.RERUN_ONLY_HANDLER
 
 
 def _is_raised_from(raised: BaseException, failure: StepFailure) -> bool:

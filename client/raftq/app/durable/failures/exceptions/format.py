@@ -183,9 +183,8 @@ def native_base(kind: type) -> Any:
     That is its nearest base that is not written in Python, such as `OSError`, `dict` or `object`.
     """
     base = kind
-    # A metaclass can remove a base from the MRO, as that of `LimitReached` removes `Exception`.
-    # `kind` is then no subclass of that base, so its `__new__` cannot be used.
-    while not (is_native(base) and base in kind.__mro__):
+    # `base.__new__(kind)` needs `base` in the MRO, from which a custom metaclass can remove it.
+    while not is_native(base) or base not in kind.__mro__:
         base = base.__base__ or object
     return base
 

@@ -22,25 +22,22 @@ def calling_modules() -> list[str]:
     return [str(frame.f_globals.get("__name__")) for frame, _ in walk_stack(sys._getframe(1))]
 
 
-def calling_package(*, skipped_frames: int = 0) -> str:
-    """Return the top-level package of the code that has called the function which calls this.
-
-    Args:
-        skipped_frames: How many frames further up the stack to look.
-    """
-    frame = sys._getframe(2 + skipped_frames)
+def calling_package() -> str:
+    """Return the top-level package of the code that has called the function which calls this."""
+    frame = sys._getframe(2)
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
-def class_in_callers(kinds: list[type]) -> type | None:
-    """Return the one of `kinds` that a caller outside raftq has in a local variable, if any.
+def class_in_callers(same_named_classes: list[type]) -> type | None:
+    """Return the one of several classes that the user's calling code has in a local variable.
 
-    A class that a task's function defines exists once for each concurrent attempt.
+    A `class` statement in a task's function creates a new class in each run. The class in this
+    thread's stack is the one that the current run uses. Return None if the stack has none of them.
     """
     for frame, _ in walk_stack(sys._getframe(1)):
         if not str(frame.f_globals.get("__name__")).startswith("raftq."):
             for value in list(frame.f_locals.values()):
-                if any(value is kind for kind in kinds):
+                if any(value is kind for kind in same_named_classes):
                     return cast(type, value)
     return None
 

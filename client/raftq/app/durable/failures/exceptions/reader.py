@@ -25,7 +25,6 @@ from raftq.app.durable.failures.exceptions.unstored import (
     MissingClass,
     Unstored,
     ValuePath,
-    attributes_supplied_by,
     create_substitute_class,
     is_empty_placeholder,
 )
@@ -49,13 +48,14 @@ def read_error(error: stored_format.Error, path: ValuePath) -> BaseException:
     """
     classes = _loaded_classes(error.mro, path)
     parts = _read_parts(error, path)
-    attributes_to_supply = _attributes_that_loaded_classes_lack(classes, parts)
-    # Several loaded classes may have the recorded name. Only a substitute can inherit from all.
-    if classes.real_class is not None and len(classes.bases) == 1 and not attributes_to_supply:
-        rebuilt = parts.as_real_class(classes.real_class)
+    missing_class_attributes = _attributes_that_loaded_classes_lack(classes, parts)
+    # If several loaded classes have the recorded name, only a substitute can inherit from them all.
+    is_ambiguous = len(classes.bases) != 1
+    if classes.real_class is not None and not is_ambiguous and not missing_class_attributes:
+        rebuilt = parts.rebuild_if_identical(classes.real_class)
         if rebuilt is not None:
             return rebuilt
-    return parts.as_substitute_class(classes, attributes_to_supply)
+    return parts.rebuild_with_substitute_class(classes, missing_class_attributes)
 
 
 def _read_parts(error: stored_format.Error, path: ValuePath) -> _ErrorParts:
@@ -102,7 +102,7 @@ class _ErrorParts(NamedTuple):
     pydantic_errors: Any
     """The result of `errors()` for pydantic's ValidationError."""
 
-    def as_real_class(self, kind: type) -> BaseException | None:
+    def rebuild_if_identical(self, kind: type) -> BaseException | None:
         """Return an instance of `kind`, or None if that would differ from the original."""
         if hasattr(kind, "__del__"):  # The finalizer would release the original's resources again.
             return None
@@ -116,13 +116,13 @@ class _ErrorParts(NamedTuple):
     def _has_recorded_str_and_repr(self, rebuilt: BaseException) -> bool:
         return self.str_and_repr == {"__str__": str(rebuilt), "__repr__": repr(rebuilt)}
 
-    def as_substitute_class(
-        self, classes: _LoadedClasses, attributes_to_supply: Mapping[str, Any]
+    def rebuild_with_substitute_class(
+        self, classes: _LoadedClasses, missing_class_attributes: Mapping[str, Any]
     ) -> BaseException:
         """Rebuild the exception with a generated class that has the recorded name, str and repr.
 
-        Args:
-            attributes_to_supply: The class attributes that the loaded classes lack.
+        The generated class inherits from the loaded classes. It intercepts reads of the class
+        attributes that they lack, and of the instance attributes that cannot be restored.
         """
         name = self.recorded.mro[0].name
         substitute_class = create_substitute_class(
@@ -130,13 +130,12 @@ class _ErrorParts(NamedTuple):
             name.qualname,
             classes.bases,
             real_class=classes.real_class,
-            supplied_attributes=attributes_to_supply,
+            intercepted_attributes=missing_class_attributes,
             methods={method: _method_returning(text) for method, text in self.str_and_repr.items()},
         )
         rebuilt = self._allocate(substitute_class)
         unavailable_attributes = self._set_attributes_and_return_unavailable(rebuilt)
-        # The class answers reads of the attributes that the instance could not be given.
-        attributes_supplied_by(substitute_class).update(unavailable_attributes)
+        substitute_class.__intercepted_attributes__.update(unavailable_attributes)
         return rebuilt
 
     def _allocate(self, kind: Any) -> BaseException:
@@ -330,8 +329,8 @@ def _read_value(value: Value, path: ValuePath, owner: object = None) -> Any:
                 return _BUILTIN_FROM_PARTS[kind](
                     [_read_value(part, path.extended("[…]"), owner) for part in parts]
                 )
-            case stored_format.Constant(class_name, name_or_flags):
-                return _find_constant(class_name, name_or_flags)
+            case stored_format.Constant(class_name, name_or_bits):
+                return _find_constant(class_name, name_or_bits)
             case stored_format.Instance():
                 return _read_instance(value, path)
             case stored_format.Opaque(attributes):
@@ -348,24 +347,23 @@ def _read_value(value: Value, path: ValuePath, owner: object = None) -> Any:
         return Unstored(path)
 
 
-def _find_constant(class_name: ClassName, name_or_flags: str | int) -> object:
-    """Find a recorded enum member or constant in a loaded class, or raise CannotRebuild."""
+def _find_constant(class_name: ClassName, name_or_bits: str | int) -> object:
+    """Find a recorded enum member or constant. `name_or_bits` is a number only for a `Flag`."""
     try:
         if (kind := find_class(class_name)) is not None:
-            return _constant_of_class(kind, name_or_flags)
+            return _constant_of_class(kind, name_or_bits)
     except LookupError, ValueError:
         pass  # The loaded class lacks this member, which is treated like a missing class.
-    # A worker with newer code may have a module-level class, so report the class's name.
-    if class_name.is_global:
+    if class_name.is_global:  # The task can wait for a worker whose module has the class.
         raise MissingClass(class_name)
     raise CannotRebuild
 
 
-def _constant_of_class(kind: Any, name_or_flags: str | int) -> object:
+def _constant_of_class(kind: Any, name_or_bits: str | int) -> object:
     """Return a combination of flags by its number, or an enum member or a constant by its name."""
     if issubclass(kind, Flag):
-        return kind(name_or_flags)
-    name = str(name_or_flags)
+        return kind(name_or_bits)
+    name = str(name_or_bits)
     return kind[name] if issubclass(kind, Enum) else _named_instance(kind, name)
 
 
@@ -391,10 +389,8 @@ def _read_instance(instance: stored_format.Instance, path: ValuePath) -> object:
         if instance.class_name.is_global:
             path = path.with_missing_class(str(instance.class_name))
         return Unstored(path, _public(attributes))
-    if stored_format.is_plain_struct(
-        kind
-    ):  # Its constructor only sets the fields, so it is safe to call.
-        return kind(**attributes)
+    if stored_format.is_plain_struct(kind):
+        return kind(**attributes)  # The constructor only sets the fields, so it is safe to call.
     # The class may have changed since the record was written, so check it again.
     if stored_format.is_plain_data(kind) and type(content) is not Unstored:
         return _rebuild_without_init(kind, attributes, content)
@@ -416,7 +412,16 @@ def _rebuild_without_init(kind: type, attributes: Mapping[str, Any], content: ob
     """
     placeholders = _empty_placeholders_among(attributes)
     if placeholders:
-        kind = _subclass_that_raises_on_reading(placeholders, kind)
+        # If `response.raw` returned its placeholder, `response.raw is None` would silently be
+        # false. So generate a subclass that intercepts reads of such attributes, and raises.
+        kind = create_substitute_class(
+            kind.__module__,
+            kind.__qualname__,
+            bases=[kind],
+            real_class=kind,
+            intercepted_attributes=placeholders,
+            methods={},
+        )
     rebuilt = _allocate(kind, content)
     rejected_attributes = _set_attributes_and_return_rejected(rebuilt, attributes)
     # A rejected placeholder is harmless, because the subclass intercepts reads of its name.
@@ -430,29 +435,18 @@ def _empty_placeholders_among(attributes: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in attributes.items() if is_empty_placeholder(value)}
 
 
-def _subclass_that_raises_on_reading(placeholders: Mapping[str, Any], kind: type) -> type:
-    """Return a subclass of `kind` that raises when the task reads an attribute that was not stored.
-
-    If `response.raw` merely returned a placeholder, `response.raw is None` would silently be false.
-    """
-    return create_substitute_class(
-        kind.__module__,
-        kind.__qualname__,
-        [kind],
-        real_class=kind,
-        supplied_attributes=placeholders,
-        methods={},
-    )
-
-
 def _allocate(kind: type, content: Any) -> object:
-    """Create an instance with the content of its built-in base, using only that base's code."""
+    """Create an instance without running code of `kind`, and fill its built-in base, if it has one.
+
+    `content` is, for example, the items of a list subclass. It is None for an ordinary class.
+    """
     base = stored_format.native_base(kind)
     instance = base.__new__(kind) if content is None else base.__new__(kind, content)
-    if isinstance(content, dict):  # `__new__` fills only immutable types, such as tuple and str.
+    # `__new__` has filled an immutable base, such as tuple. A dict, list or set is still empty.
+    if isinstance(content, dict):
         for key, item in cast("dict[object, object]", content).items():
             base.__setitem__(instance, key, item)
-    elif base.__name__ in ("list", "set"):
+    elif base in {list, set}:
         base.__init__(instance, content)
     return instance
 

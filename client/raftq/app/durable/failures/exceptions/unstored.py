@@ -7,19 +7,16 @@ from abc import ABCMeta
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, ClassVar, Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple, NoReturn
 
 from raftq.app.durable.failures.exceptions.interpreter_internals import (
     calling_modules,
     calling_package,
 )
 
-OnUnstored: TypeAlias = Callable[[str], NoReturn]
-
 _is_internal_access: Final = ContextVar("raftq_is_internal_access", default=False)
 _DISPLAY_MODULES: Final = frozenset({"logging", "traceback", "raftq.app.errors.remote_error"})
 """What these modules read is only shown to people, so it cannot change the path of a task."""
-_CHAIN_LINKS: Final = ("__cause__", "__context__")
 _OPERATORS: Final = (
     "bool len iter reversed next contains getitem setitem delitem call hash eq ne lt le gt ge int "
     "float index bytes fspath enter exit add radd sub rsub mul rmul truediv mod and or neg"
@@ -57,7 +54,7 @@ class ValuePath(NamedTuple):
 
     dotted_name: str
     """For example, `HTTPError.response`."""
-    stop_run_and_raise: OnUnstored
+    stop_run_and_raise: Callable[[str], NoReturn]
     """Is called with `dotted_name` when the task uses a value that is missing."""
     remember_missing_class: Callable[[str], None]
     """Is called first, with `missing_class_name`, if there is one. It returns normally."""
@@ -74,19 +71,10 @@ class ValuePath(NamedTuple):
 
     def raise_value_missing(self) -> NoReturn:
         """Raise, because code has used a part of a replayed exception that is not available."""
-        is_used_by_raftq_itself = _is_internal_access.get()
-        if is_used_by_raftq_itself:
-            self._raise_without_stopping_run()
-        self._stop_run_for_use_by_task()
-
-    def _raise_without_stopping_run(self) -> NoReturn:
-        """Report a missing value to raftq's writer or reader of records, which catches this."""
-        if self.missing_class_name:
-            raise MissingClass(self.missing_class_name)
-        raise NotStorable
-
-    def _stop_run_for_use_by_task(self) -> NoReturn:
-        """Stop a replay that lacks a value, before the task acts differently than it first did."""
+        is_raftq_reading_or_writing_record = _is_internal_access.get()
+        if is_raftq_reading_or_writing_record:  # raftq catches these errors, and the run continues.
+            raise MissingClass(self.missing_class_name) if self.missing_class_name else NotStorable
+        # The task has used the value. Stop the replay before it differs from the first run.
         if self.missing_class_name:  # The task can then wait for a worker that has the class.
             self.remember_missing_class(self.missing_class_name)
         self.stop_run_and_raise(self.dotted_name)
@@ -180,12 +168,12 @@ def _value_or_raise_if_missing(value: Any) -> Any:
 
 
 class SubstituteBase:
-    """The first base of a substitute class, which a replay generates for one incomplete object."""
+    """The first base of a substitute class, generated for one object that was partly recorded."""
 
     __slots__ = ()
     __real_class__: ClassVar[type | None]
     """The object's own class, if it is loaded. `__class__` returns it, for comparisons."""
-    __supplied_attributes__: ClassVar[dict[str, Any]]
+    __intercepted_attributes__: ClassVar[dict[str, Any]]
     """The recorded values and the placeholders that the class returns on behalf of its object."""
 
     def __init_subclass__(cls) -> None:
@@ -194,36 +182,30 @@ class SubstituteBase:
     def __getattribute__(self, name: str) -> Any:
         """Read an attribute of a rebuilt object, and raise if its value was not recorded.
 
-        The object's generated class supplies the attributes that the object itself lacks. If
-        `error.response` was not recorded, the class has a placeholder for `response`.
+        If `error.response` was not recorded, the object's generated class intercepts reads of
+        `response` with a placeholder.
         """
         generated_class = type(self)
-        supplied_attributes = generated_class.__supplied_attributes__
-        if name in supplied_attributes and not _is_internal_chain_walk(name):
-            return _value_or_raise_if_missing(supplied_attributes[name])
+        intercepted = generated_class.__intercepted_attributes__
+        if name in intercepted:
+            # raftq and `ExitStack` merely search an exception's causes, so a missing cause must not
+            # stop the run when they read it.
+            is_cause = name in ("__cause__", "__context__")
+            is_search_of_causes = is_cause and calling_package() in ("raftq", "contextlib")
+            if not is_search_of_causes:
+                return _value_or_raise_if_missing(intercepted[name])
         if name == "__class__":  # Pose as the real class, for `error.__class__ is HTTPError`.
-            return real_class_behind(generated_class)
+            return class_behind_substitute(generated_class)
         return super().__getattribute__(name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        """Set an attribute, so that reads return it instead of a recorded value or placeholder."""
+        """Set an attribute, and stop intercepting its reads, so that they return the new value."""
         super().__setattr__(name, value)
         # The class was generated for this object alone, so changing it affects no other object.
-        type(self).__supplied_attributes__.pop(name, None)
+        type(self).__intercepted_attributes__.pop(name, None)
 
     def __del__(self) -> None:
         """Skip the real class's finalizer, because only the original object had resources."""
-
-
-def _is_internal_chain_walk(attribute_name: str) -> bool:
-    """Return whether raftq or `ExitStack` is reading an exception's `__cause__` or `__context__`.
-
-    Both only search the chain for a raised exception, so a missing link must not stop the run.
-    This inspects the stack, so `__getattribute__` must call it directly.
-    """
-    if attribute_name not in _CHAIN_LINKS:
-        return False
-    return calling_package(skipped_frames=1) in ("raftq", "contextlib")
 
 
 def create_substitute_class(
@@ -232,14 +214,14 @@ def create_substitute_class(
     bases: list[type],
     *,
     real_class: type | None,
-    supplied_attributes: Mapping[str, Any],
+    intercepted_attributes: Mapping[str, Any],
     methods: Mapping[str, object],
-) -> type:
-    """Create a class for one incomplete object, without running code of its bases or metaclass.
+) -> type[SubstituteBase]:
+    """Create a class for one partly recorded object, without running any of the user's hooks.
 
     Args:
         real_class: What the object returns as its `__class__`, or None if that is not loaded.
-        supplied_attributes: Values and placeholders for the attributes that the object lacks.
+        intercepted_attributes: The values and placeholders that answer reads of these names.
     """
     metaclass = _most_derived_metaclass(bases)
     # Bypass the metaclass's own `__new__`. Only ABCMeta's must run, as `isinstance` needs its data.
@@ -247,19 +229,14 @@ def create_substitute_class(
     namespace = {
         **methods,
         "__real_class__": real_class,
-        "__supplied_attributes__": dict(supplied_attributes),
+        "__intercepted_attributes__": dict(intercepted_attributes),
         "__module__": module,
         "__qualname__": qualname,
     }
     name = qualname.rpartition(".")[2]
-    kind: type = create(metaclass, name, (SubstituteBase, *bases), namespace)
+    # SubstituteBase is first, so that its empty `__init_subclass__` hides those of the bases.
+    kind: type[SubstituteBase] = create(metaclass, name, (SubstituteBase, *bases), namespace)
     return kind
-
-
-def attributes_supplied_by(substitute_class: type) -> dict[str, Any]:
-    """Return the mutable dict of the attributes that a generated class supplies for its object."""
-    attributes: dict[str, Any] = vars(substitute_class)["__supplied_attributes__"]
-    return attributes
 
 
 def _most_derived_metaclass(bases: list[type]) -> type:
@@ -271,6 +248,6 @@ def _most_derived_metaclass(bases: list[type]) -> type:
     return metaclass
 
 
-def real_class_behind(kind: type) -> type:
+def class_behind_substitute(kind: type) -> type:
     """Return the class that a replay's generated class poses as. Any other class is its own."""
     return (kind.__real_class__ or kind) if issubclass(kind, SubstituteBase) else kind

@@ -20,16 +20,13 @@ from raftq.app.durable.failures.exceptions.unstored import (
     NotStorable,
     SubstituteBase,
     Unstored,
-    attributes_supplied_by,
-    real_class_behind,
+    class_behind_substitute,
 )
 from raftq.app.serialization.standard_types import real_class
 
 _VALUES_MAX: Final = 30_000
 """Bounds the work of writing a record at one level of detail."""
 _NESTING_MAX: Final = 24
-_LEVELS_NEEDED_FOR_OPAQUE_OBJECT: Final = 2
-"""An object that cannot be rebuilt is left out one level sooner than plain data."""
 _LEFT_OUT: Final = Opaque()
 """The stored form of a value that is left out. A replay stops if the task uses it."""
 _REDACTED: Final = object()
@@ -43,7 +40,6 @@ _CREDENTIAL: Final = re.compile(
 requests and clients."""
 _QUOTED_CREDENTIAL: Final = re.compile(rf"'{_CREDENTIAL.pattern}': ", re.IGNORECASE)
 _CACHED_HASH: Final = re.compile(r"_(\w*cached_)?hash")
-"""A hash is different in another process."""
 _GROUP_MESSAGE_LENGTH_MAX: Final = 256
 """`except*` copies a group's message in native code, so a short one is always kept."""
 _LIBPQ_RESULTS: Final = ("psycopg_binary.pq", "psycopg_c.pq", "psycopg.pq.pq_ctypes")
@@ -51,7 +47,7 @@ _LIBPQ_FIELDS: Final = b"SVCMDHPpqWstcdnFLR"
 """The codes of the fields of an error in PostgreSQL's protocol."""
 
 
-class Detail(NamedTuple):
+class SizeLimits(NamedTuple):
     """The size limits for the values in a record. A value that exceeds one is left out."""
 
     object_depth_max: int
@@ -66,10 +62,10 @@ class Detail(NamedTuple):
 
 
 class ErrorWriter:
-    """Writes one record, within the size limits in `detail`."""
+    """Writes one record, and leaves out the values that exceed `limits`."""
 
-    def __init__(self, detail: Detail) -> None:
-        self._detail = detail
+    def __init__(self, limits: SizeLimits) -> None:
+        self._limits = limits
         self._value_count = 0
         self._enclosing_values: list[object] = []
         """The values that are being encoded, outermost first, which reveal a cycle."""
@@ -125,7 +121,7 @@ class ErrorWriter:
         if kind not in self._encoded_mro_by_class:
             self._encoded_mro_by_class[kind] = [
                 stored_format.ErrorClass(name_of(base), self._encode_class_attributes(base))
-                for base in real_class_behind(kind).__mro__
+                for base in class_behind_substitute(kind).__mro__
                 if base not in (object, SubstituteBase)
             ]
         return self._encoded_mro_by_class[kind]
@@ -143,7 +139,7 @@ class ErrorWriter:
     def _encode_without_objects(self, value: object) -> Value:
         """Encode a value such as a number, a string or a list, but leave out ordinary objects."""
         # Objects are left out at the depth limit, so treat the value as if it were already there.
-        return self._encode_value(value, object_depth=self._detail.object_depth_max)
+        return self._encode_value(value, object_depth=self._limits.object_depth_max)
 
     def _encode_value(self, value: Any, object_depth: int) -> Value:
         """Return a value's stored form. A cyclic, too deeply nested or unreadable one is left out.
@@ -163,7 +159,7 @@ class ErrorWriter:
             return _LEFT_OUT
         self._enclosing_values.append(value)
         try:
-            return self._encode_non_scalar(value, object_depth)
+            return self._encode_by_type(value, object_depth)
         except Exception:
             if self._has_too_many_values:
                 raise  # This is the NotStorable from above, raised for a part of `value`.
@@ -190,11 +186,11 @@ class ErrorWriter:
         ]
         return bool(objects) and objects[-1] is value
 
-    def _encode_non_scalar(self, value: Any, object_depth: int) -> Value:
-        """Encode an exception, a string, a collection or any other object, by its type."""
+    def _encode_by_type(self, value: Any, object_depth: int) -> Value:
+        """Encode any value other than None, a bool or a small number, according to its type."""
         if _is_exception(value):
             return self._encode_error_parts(value, object_depth)
-        if self._detail.keeps_only_scalars_and_exceptions:
+        if self._limits.keeps_only_scalars_and_exceptions:
             return _LEFT_OUT
         kind = _type_of(value)
         if kind in (str, bytes):
@@ -203,17 +199,18 @@ class ErrorWriter:
             return self._encode_libpq_result(value, object_depth)
         if _is_psycopg2_diagnostics(kind):
             return self._encode_psycopg2_diagnostics(value, object_depth)
-        kind = real_class(kind)  # A date of freezegun counts as a date.
+        kind = real_class(kind)  # This maps freezegun's FakeDate and FakeDatetime to the built-ins.
         if kind in stored_format.BUILTINS:
             return self._encode_builtin(value, kind, object_depth)
         if _is_subclass(kind, type | ModuleType | FunctionType | Unstored):
             return _LEFT_OUT  # It is code, or it was already missing from an earlier record.
         if (constant := _reference_to_constant(value, kind)) is not None:
             return constant
-        return self._encode_object(value, real_class_behind(kind), object_depth)
+        # If an earlier replay has rebuilt `value` with a generated class, store the original class.
+        return self._encode_object(value, class_behind_substitute(kind), object_depth)
 
     def _encode_string(self, value: str | bytes) -> Value:
-        if len(value) > self._detail.string_length_max:
+        if len(value) > self._limits.string_length_max:
             return _LEFT_OUT
         return stored_format.Binary(value) if isinstance(value, bytes) else _encode_text(value)
 
@@ -240,7 +237,7 @@ class ErrorWriter:
 
     def _encode_builtin(self, value: Any, kind: type, object_depth: int) -> Value:
         """Encode a value of a standard type, such as a list or a date, part by part."""
-        if kind in (list, tuple, set, frozenset, dict) and len(value) > self._detail.items_max:
+        if kind in (list, tuple, set, frozenset, dict) and len(value) > self._limits.items_max:
             return _LEFT_OUT
         # Omit credentials in objects such as a request, but not in the error's own attributes.
         is_inside_object = object_depth > 0
@@ -269,7 +266,7 @@ class ErrorWriter:
         an ordinary class. An object with content is kept at any depth, as a list would be.
         """
         is_ordinary_object = content is None
-        if is_ordinary_object and object_depth >= self._detail.object_depth_max:
+        if is_ordinary_object and object_depth >= self._limits.object_depth_max:
             return _LEFT_OUT
         attributes = {
             name: self._encode_attribute(name, attribute, owner_depth=object_depth)
@@ -280,9 +277,12 @@ class ErrorWriter:
         )
 
     def _encode_public_attributes(self, value: Any, object_depth: int) -> Opaque:
-        """Encode only the public attributes of an object that a replay cannot rebuild."""
-        levels_left = self._detail.object_depth_max - object_depth
-        if levels_left < _LEVELS_NEEDED_FOR_OPAQUE_OBJECT:
+        """Encode only the public attributes of an object that a replay cannot rebuild.
+
+        Such an object has a depth limit that is one level lower than that of plain data. Its
+        getters are skipped, because the C code of an unknown class may block.
+        """
+        if object_depth >= self._limits.object_depth_max - 1:
             return _LEFT_OUT
         public_attributes = {
             name: self._encode_attribute(name, attribute, owner_depth=object_depth)
@@ -293,8 +293,11 @@ class ErrorWriter:
 
     def _encode_attribute(self, name: str, value: object, owner_depth: int) -> Value:
         """Encode an attribute of the object at `owner_depth`, unless it must not be stored."""
-        if _is_credential_or_cached_hash(name, value):
-            return _LEFT_OUT
+        if value is not None and type(value) is not bool:  # `token=None` reveals no secret.
+            if _is_credential_name(name):
+                return _LEFT_OUT
+            if _CACHED_HASH.fullmatch(name):  # `hash()` has another result in another process.
+                return _LEFT_OUT
         return self._encode_value(value, owner_depth + 1)
 
 
@@ -320,8 +323,9 @@ def _attributes_to_store(error: BaseException) -> dict[str, Any]:
         state["obj"] = _REDACTED  # It can be any object that the step was working with.
     if state.get("__context__") is state.get("__cause__"):
         state.pop("__context__", None)  # A replay copies it from `__cause__`.
+    # psycopg's property `error.pgresult` returns `error._info` if that is a native query result.
+    # A replay rebuilds `_info` as a dict, so the property would silently return None.
     if _is_libpq_result(_type_of(state.get("_info"))):
-        # psycopg's `_info` is stored as a dict, for which its `pgresult` would silently be None.
         state["pgresult"] = _REDACTED
     return state
 
@@ -369,10 +373,8 @@ def _state_of(value: Any, *, read_getters: bool = True) -> dict[str, Any]:
         if is_slot or read_getters:
             with suppress(AttributeError):  # A slot may be empty.
                 state[name] = field.__get__(value)
-    if _is_subclass(
-        kind, SubstituteBase
-    ):  # A replay has rebuilt the object, with a generated class.
-        state.update(attributes_supplied_by(kind))
+    if _is_subclass(kind, SubstituteBase):  # A replay keeps some attributes in a generated class.
+        state.update(vars(kind)["__intercepted_attributes__"])
     return state
 
 
@@ -411,13 +413,6 @@ def _repr_unless_secret(error: BaseException) -> str:
     return text
 
 
-def _is_credential_or_cached_hash(name: str, value: object) -> bool:
-    """Return whether an attribute must not be stored, as a credential or a cached hash."""
-    if value is None or type(value) is bool:  # For example, `token=None` reveals no secret.
-        return False
-    return _is_credential_name(name) or _CACHED_HASH.fullmatch(name) is not None
-
-
 def _without_credentials(collection: Any) -> object:
     """Return a collection with `_REDACTED` in place of each secret, as in `{"token": secret}`."""
     kind = _type_of(collection)
@@ -427,7 +422,8 @@ def _without_credentials(collection: Any) -> object:
             (key, _REDACTED if _is_credential_name(key) else item)
             for key, item in collection.items()
         )
-    # In a header such as `("Cookie", secret)`, keep the name and omit the value.
+    # A sequence such as `("Cookie", secret)` is a header. Names such as "Cookie" are not secret
+    # themselves, so they are kept. Every other item may be the secret.
     if kind in (list, tuple) and collection and _is_credential_name(collection[0]):
         return create(item if _is_credential_name(item) else _REDACTED for item in collection)
     return collection
