@@ -10,7 +10,7 @@ from msgspec import structs
 
 from raftq.app.durable.drivers.driver import StepDriver
 from raftq.app.durable.failures.received import StepFailure
-from raftq.app.durable.recording.recorder import ReplayMetadata, RequestStatus, StepRecorder
+from raftq.app.durable.recording.recorder import ReplayMetadata, StepRecorder
 from raftq.app.durable.records.notes import Note
 from raftq.app.durable.run.operation import DurableOperation
 from raftq.client.methods.base import needing_new_nodes
@@ -50,13 +50,13 @@ class OldNodesRecorder(StepRecorder):
         return SuspendItem(*structs.astuple(item)[:inherited_field_count])
 
     @override
-    async def _send_failures_and_outbox(
+    async def _send_failures(
         self,
         driver: StepDriver,
         held: Sequence[StepFailure],
         escaped_wait: str | None,
         divergence: str | None,
-    ) -> RequestStatus:
+    ) -> None:
         """Omit the request that stores failures, because these nodes do not support it.
 
         Warn if the task has received a failure (`held`), since a replay will not raise it again.
@@ -64,4 +64,3 @@ class OldNodesRecorder(StepRecorder):
         if held:
             name = held[0].stored.name
             self._attempt.warn("failure_not_recorded", step=name, advice=_UPGRADE_ADVICE)
-        return RequestStatus.OMITTED

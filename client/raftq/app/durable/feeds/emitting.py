@@ -26,13 +26,13 @@ from raftq.protocol.fields import TASK_NAME_PATTERN
 UNCONFIRMED_BYTES_MAX: Final = 1 * limits.MIB
 """Above this, as during an outage, `emit` waits until the cluster has the attempt's items."""
 UNPACED_BYTES_MAX: Final = 4 * limits.MIB
-"""How far a blocking `emit` on an event loop, which cannot wait, may get ahead."""
+"""The largest backlog of a blocking `emit` on an event loop, where it cannot wait."""
 _PAUSE_SECONDS_MIN: Final = 0.02
 """Shorter pauses are left to add up, because each one costs a timer."""
 _NAME_LENGTH_MAX: Final = 128
 _NAME: Final = re.compile(TASK_NAME_PATTERN)
-_tokens_of_forking_attempts: Final[set[int]] = set()
-"""The attempts whose code has forked this process. No worker would send their items."""
+_tokens_of_attempts_in_parent_process: Final[set[int]] = set()
+"""Empty unless this process is a child that a task has forked."""
 
 
 class Emitter:
@@ -55,11 +55,10 @@ class Emitter:
         writer = self._feed.writer or self._feed.create_writer()
         is_on_event_loop = running_loop() is not None
         if is_on_event_loop:
-            self._raise_if_far_ahead(writer, name)
-            self._validate_and_buffer(writer, name, value)
-            return
+            self._raise_if_backlog_is_too_large(writer, name)
         is_buffered = self._validate_and_buffer(writer, name, value)
-        if is_buffered and _must_slow_down(writer):
+        # An item is not buffered if, for example, a replay repeats it. It then needs no pause.
+        if is_buffered and not is_on_event_loop and _must_slow_down(writer):
             self._block_until_caught_up(writer, driver)
 
     async def aemit(self, name: str, value: object, *, driver: Callable[[], StepDriver]) -> None:
@@ -96,16 +95,15 @@ class Emitter:
         if self._has_rate_limit:
             await asyncio.sleep(writer.seconds_ahead_of_rate_limit())
 
-    def _raise_if_far_ahead(self, writer: FeedWriter, name: str) -> None:
-        """Raise RateLimited if the task has far exceeded the rate limit, or the buffer's size.
+    def _raise_if_backlog_is_too_large(self, writer: FeedWriter, name: str) -> None:
+        """Raise RateLimited if the task has emitted far more than can be sent.
 
-        A blocking `emit` on an event loop cannot be slowed down, so only this bounds its backlog.
+        A blocking `emit` on an event loop cannot be slowed down, so only this bounds its backlog:
+        the bytes beyond the rate limit, or the bytes in the buffer, whichever is more.
         """
-        is_far_too_fast = (
-            writer.bytes_ahead_of_rate_limit() > UNPACED_BYTES_MAX and self._has_rate_limit
-        )
-        is_buffer_overfull = writer.buffer.size_bytes > UNPACED_BYTES_MAX
-        if is_far_too_fast or is_buffer_overfull:
+        bytes_beyond_rate_limit = writer.bytes_ahead_of_rate_limit() if self._has_rate_limit else 0
+        backlog_bytes = max(bytes_beyond_rate_limit, writer.buffer.size_bytes)
+        if backlog_bytes > UNPACED_BYTES_MAX:
             raise RateLimited(
                 f"the item {name!r} was not emitted, because the task is {UNPACED_BYTES_MAX} bytes "
                 "ahead of its feed, and emit cannot wait on an event loop: use `await run.aemit(…)`"
@@ -119,11 +117,14 @@ class Emitter:
         An item from a step's function is always buffered, because a replay does not call that
         function. Any other item is left out while the run is replaying or stopping.
         """
-        is_name_known_valid = type(name) is str and name in writer.latest_size_by_name
-        if self._attempt.secrets or not is_name_known_valid:  # Secrets must always be masked.
+        was_name_emitted_before = type(name) is str and name in writer.latest_size_by_name
+        if self._attempt.secrets or not was_name_emitted_before:  # Secrets must always be masked.
             name = self._validate_and_mask_name(name)
-        if _tokens_of_forking_attempts:  # The set is empty unless a task has forked this process.
-            self._raise_if_forked_by_this_attempt()
+        is_forked_child_process = self._attempt.token in _tokens_of_attempts_in_parent_process
+        if is_forked_child_process:  # The worker sends only the buffer of the parent process.
+            raise NotRunning(
+                "a process that a task has forked cannot emit; emit in the task itself"
+            )
         stored = self._encode_value(name, value)
 
         step = self._emitting_step()
@@ -132,13 +133,6 @@ class Emitter:
         self._raise_if_step_cannot_emit(step)
         writer.add(name, stored, step, self._feed.last_call_number)
         return True
-
-    def _raise_if_forked_by_this_attempt(self) -> None:
-        """Raise NotRunning in a process that the task has forked, where nothing sends items."""
-        if self._attempt.token in _tokens_of_forking_attempts:
-            raise NotRunning(
-                "a process that a task has forked cannot emit; emit in the task itself"
-            )
 
     def _buffer_outside_steps(self, writer: FeedWriter, name: str, stored: bytes) -> bool:
         """Buffer an item unless the run is stopping or replaying. Return whether it is buffered."""
@@ -219,14 +213,14 @@ class Emitter:
 
     def _raise_if_step_cannot_emit(self, step: DurableOperation) -> None:
         """Raise InvalidStep if a step is a SQL transaction, or has ended."""
-        is_sql_step = step.resolve_interruption is not None
+        is_sql_step = step.resolve_interruption is not None  # Only a SQL step has this callback.
         if is_sql_step:
             raise InvalidStep(
                 f"step {step.name!r} is a transaction, which cannot include feed items: return the "
                 "value, and emit it after the step"
             )
-        is_still_running = step.is_running and step in self._calls.open_operations
-        if not is_still_running:
+        # A cancelled step keeps `is_running`, but is removed from the open operations.
+        if not step.is_running or step not in self._calls.open_operations:
             raise InvalidStep(
                 f"step {step.name!r} has ended, so code that it has left running cannot emit: wait "
                 "for that code inside the step"
@@ -256,7 +250,7 @@ def _is_encodable(text: str) -> bool:
 def _on_fork() -> None:
     """In a new process, remember the attempt that has forked it, so that `emit` raises there."""
     if (run := current_run.get()) is not None:
-        _tokens_of_forking_attempts.add(run.token)
+        _tokens_of_attempts_in_parent_process.add(run.token)
 
 
 after_fork(_on_fork)

@@ -18,17 +18,14 @@ from raftq.app.durable.run.state import RunState
 from raftq.protocol.errors import LeaseLost, RequestError
 from raftq.protocol.versions import Since
 
-_WRITER_STATE: Final = ""
-"""For this item name, `feed_head` returns what a `FeedWriter` needs, instead of a value."""
-_NO_CALL_NUMBER: Final = 0
 _opening_lock: Final = threading.Lock()
 
 
 class RunFeed:
     """Tracks whether the items that a run emits are new, or repeat those of an earlier run.
 
-    It numbers the calls of operations outside of steps. An item between two calls belongs to the
-    number of the first one.
+    It numbers the task's steps, spawns and waits, except nested ones. An item that is emitted
+    between call 3 and call 4 is stored under the call number 3.
     """
 
     def __init__(self, attempt: DurableAttempt, state: RunState) -> None:
@@ -47,10 +44,6 @@ class RunFeed:
     def is_replaying(self) -> bool:
         """Whether the items that the task emits outside of steps are already in its feed."""
         return self._last_record_to_replay is not None or self.is_dry_run
-
-    @property
-    def _has_recorded_calls_ahead(self) -> bool:
-        return self._last_record_to_replay is not None
 
     async def load(self, driver: StepDriver, records: LoadedRecords, last_offset: int) -> None:
         """Continue the feed of earlier runs, and discard their items from code that runs again.
@@ -78,15 +71,14 @@ class RunFeed:
     async def _resume_writer(self, driver: StepDriver, last_offset: int) -> FeedWriter:
         """Read the state of this task's feed from the cluster, and return a writer for the feed."""
         task_id = self._attempt.task_id
-        request = driver.send(lambda client: client.feed_head(task_id, _WRITER_STATE))
+        # With an empty item name, the reply has the feed's sizes and offsets instead of a value.
+        request = driver.send(lambda client: client.feed_head(task_id, name=""))
         head = await self._state.abandon_if_lease_is_lost(request)
-        # The protocol's `notes` are the offsets at which earlier runs began to emit in a step, or
-        # after a call. They are unrelated to a record's `Note`.
         return FeedWriter(
             self._attempt,
             last_offset,
             latest_size_by_name=head.latest_bytes,
-            first_offsets=head.notes,
+            first_offsets=head.notes,  # The protocol calls the stored offsets "notes".
         )
 
     def create_writer(self) -> FeedWriter:
@@ -100,12 +92,13 @@ class RunFeed:
             return self.writer
 
     def on_top_level_call(self, operation: DurableOperation) -> None:
-        """Update the feed when the task calls a step, spawn or wait that is not nested in a step.
+        """Handle the call of a step, spawn or wait that is not nested in a step.
 
-        During a replay, a recorded call shows that the items before it are repeats. After the
-        replay, each call gets a number, by which a later run finds the items that followed it.
+        A replay withholds emitted items as likely repeats, and drops them at each recorded call.
+        After the replay, each call is numbered, so that emitted items can refer to the latest call.
         """
-        if self._has_recorded_calls_ahead:
+        has_records_left_to_replay = self._last_record_to_replay is not None
+        if has_records_left_to_replay:
             self.drop_withheld_items_if_recorded(operation)
         else:
             self._assign_next_number(operation)
@@ -129,7 +122,7 @@ class RunFeed:
         if self.writer is not None:
             self.writer.clear_withheld_items()
         if self._is_last_call_to_replay(operation):
-            self._stop_withholding_items()
+            self._last_record_to_replay = None  # This ends the replay.
 
     def _is_last_call_to_replay(self, operation: DurableOperation) -> bool:
         """Return whether the last record to replay is an operation's outcome or its failed try."""
@@ -138,23 +131,27 @@ class RunFeed:
             return False
         return last_record is operation.loaded_record or last_record in operation.failed_tries
 
-    def _stop_withholding_items(self) -> None:
-        self._last_record_to_replay = None
-
     def end_replay(self, open_operations: Iterable[DurableOperation]) -> None:
-        """Stop withholding items as likely repeats, and send the items withheld so far.
+        """End the replay early, and add the items that it has withheld as repeats to the feed.
 
-        For example, changed code emits an item, and then begins a new step instead of the recorded
-        one. The item is new after all. The new step needs a call number, like every call after a
-        replay, so that a later run knows that the item came before the step.
+        For example, changed code emits an item after call 3, and then begins a new step instead of
+        the recorded one. The new step becomes call 4, and the item is added after call 3.
         """
-        self._stop_withholding_items()
+        self._last_record_to_replay = None
         call_before_withheld_items = self.last_call_number
-        for operation in list(open_operations):
-            if _lacks_call_number(operation):
-                self._assign_next_number(operation)  # This increases `last_call_number`.
+        self._number_unrecorded_calls(open_operations)  # This increases `last_call_number`.
         if self.writer is not None:
             self.writer.add_withheld_items(call_number=call_before_withheld_items)
+
+    def _number_unrecorded_calls(self, operations: Iterable[DurableOperation]) -> None:
+        """Number the top-level calls that have no record and no number yet.
+
+        Calls are not numbered during a replay, so changed code can have made such calls by its end.
+        """
+        for operation in list(operations):
+            has_number = operation.note.call_number > 0
+            if operation.is_new and not operation.is_nested and not has_number:
+                self._assign_next_number(operation)
 
     def discard_step(self, name: str) -> None:
         """Discard the items that a step has emitted, before its function runs again."""
@@ -179,13 +176,3 @@ class RunFeed:
             self._state.abandon_and_raise(error.message)
         except RequestError as error:
             self._state.fail_attempt_and_raise(error)
-
-
-def _lacks_call_number(operation: DurableOperation) -> bool:
-    """Return whether an operation needs a `Note.call_number`, and has none yet.
-
-    The number shows a later run which feed items preceded the call. Only new operations outside of
-    steps need one, and those that were called during a replay have not received it.
-    """
-    needs_number = operation.is_new and not operation.is_nested
-    return needs_number and operation.note.call_number == _NO_CALL_NUMBER

@@ -28,11 +28,11 @@ _ENTRY_OVERHEAD_BYTES: Final = 16
 """What an entry counts towards the limits, in addition to its value and its names."""
 _BURST_SECONDS: Final = 1.0
 """A task that has been quiet may emit this many seconds' worth of items at once."""
-_DELETE_KEY: Final = 0
+_OFFSET_THAT_DELETES: Final = 0
 """The cluster deletes a key of `BufferedEntry.first_offsets` that is set to this."""
 
 
-class _FirstItem(NamedTuple):
+class _FirstOffset(NamedTuple):
     """Where the items of a step begin, or those between two calls. They are discarded together."""
 
     key: str
@@ -40,23 +40,14 @@ class _FirstItem(NamedTuple):
     offset: int
 
     @property
-    def is_of_step(self) -> bool:
-        return self.step_name != ""
-
-    @property
     def step_name(self) -> str:
-        """For the key "0a1b2c3d:pay", this is "pay"."""
+        """For the key "0a1b2c3d:pay", this is "pay". For a call number, it is empty."""
         return self.key.partition(":")[2]
 
     @property
     def outermost_step_digest(self) -> str:
         """For the key "0a1b2c3d:pay", this is "0a1b2c3d"."""
         return self.key.partition(":")[0]
-
-    @property
-    def call_number(self) -> int:
-        """For the key "3", whose items lie between the task's third and fourth call, this is 3."""
-        return int(self.key)
 
 
 class _Item(NamedTuple):
@@ -73,7 +64,7 @@ class FeedWriter:
         last_offset: The offset of the feed's last entry when the attempt began.
         latest_size_by_name: The size in bytes of the latest value of each item name.
         first_offsets: Where the items of each step, and those after each call, begin in the feed.
-            The keys are those of `_FirstItem`.
+            The keys are those of `_FirstOffset`.
     """
 
     def __init__(
@@ -89,15 +80,15 @@ class FeedWriter:
         """The `time.monotonic` time by which the rate limit allows all items so far."""
         self._control: Final = attempt.control
         self._latest_total_bytes = sum(latest_size_by_name.values())
-        self._first_item_by_step: Final[dict[str, _FirstItem]] = {}
-        self._first_item_after_call: Final[dict[int, _FirstItem]] = {}
+        self._first_offset_by_step: Final[dict[str, _FirstOffset]] = {}
+        self._first_offset_after_call: Final[dict[int, _FirstOffset]] = {}
         """For items outside of steps, by the number of the call that precedes them."""
         for key, offset in first_offsets.items():
-            first_item = _FirstItem(key, offset)
-            if first_item.is_of_step:
-                self._first_item_by_step[first_item.step_name] = first_item
+            first = _FirstOffset(key, offset)
+            if first.step_name != "":
+                self._first_offset_by_step[first.step_name] = first
             else:
-                self._first_item_after_call[first_item.call_number] = first_item
+                self._first_offset_after_call[int(key)] = first
         self._withheld_items: Final[list[_Item]] = []
         """The items that a replay has emitted since its latest recorded call."""
         self._withheld_bytes = 0
@@ -163,44 +154,38 @@ class FeedWriter:
     ) -> None:
         """Buffer an item, and count it towards the rate limit.
 
-        Remember the first item of each step, and the first item after each call outside of steps.
-        If that code has to run again, its items are discarded from that first item on.
+        A retry discards a step's items, from the offset of the step's first item on. So that offset
+        is stored. Items outside of steps are grouped by `call_number` instead, which is the number
+        of the task's latest step, spawn or wait.
         """
         entry = FeedEntry(name, value, step=None if step is None else step.name)
         size_bytes = len(value) + len(name) + len(entry.step or "") + _ENTRY_OVERHEAD_BYTES
-        if step is not None and step.name not in self._first_item_by_step:
-            first_item = self._append_first_item(entry, size_bytes, key=_key_of_step(step))
-            self._first_item_by_step[step.name] = first_item
-        elif step is None and call_number not in self._first_item_after_call:
-            first_item = self._append_first_item(entry, size_bytes, key=str(call_number))
-            self._first_item_after_call[call_number] = first_item
+        if step is not None and step.name not in self._first_offset_by_step:
+            first = self._append_and_store_offset(entry, size_bytes, key=_offset_key_of(step))
+            self._first_offset_by_step[step.name] = first
+        elif step is None and call_number not in self._first_offset_after_call:
+            first = self._append_and_store_offset(entry, size_bytes, key=str(call_number))
+            self._first_offset_after_call[call_number] = first
         else:
             self.buffer.entries.append(BufferedEntry(entry, size_bytes))
         self.buffer.size_bytes += size_bytes
         self._count_towards_rate_limit(size_bytes)
 
-    def _append_first_item(self, entry: FeedEntry, size_bytes: int, key: str) -> _FirstItem:
+    def _append_and_store_offset(self, entry: FeedEntry, size_bytes: int, key: str) -> _FirstOffset:
         """Buffer an item, and have the cluster store the item's offset in the feed under `key`.
 
-        A later run reads the offset, to discard the items of code that has to run again.
+        The cluster stores one offset for each step that emits, and one for each gap between steps
+        in which the task emits. Raise InvalidStep if it cannot store another offset.
         """
-        self._raise_if_too_many_first_items()
-        offset = self.buffer.last_offset + 1
-        self.buffer.entries.append(BufferedEntry(entry, size_bytes, first_offsets={key: offset}))
-        return _FirstItem(key, offset)
-
-    def _raise_if_too_many_first_items(self) -> None:
-        """Raise InvalidStep if the cluster cannot store the offset of one more first item.
-
-        It stores one offset for each step that emits, and one for each call that items follow.
-        """
-        offsets_max = limits.FEED_NOTES_MAX
-        offset_count = len(self._first_item_by_step) + len(self._first_item_after_call)
-        if offset_count >= offsets_max:
+        offsets_max = limits.FEED_NOTES_MAX  # The protocol calls the stored offsets "notes".
+        if len(self._first_offset_by_step) + len(self._first_offset_after_call) >= offsets_max:
             raise InvalidStep(
                 f"the task has emitted items in or between {offsets_max} steps, which is "
                 "the limit: continue with run.again"
             )
+        offset = self.buffer.last_offset + 1
+        self.buffer.entries.append(BufferedEntry(entry, size_bytes, first_offsets={key: offset}))
+        return _FirstOffset(key, offset)
 
     def _count_towards_rate_limit(self, size_bytes: int) -> None:
         """Move the rate limit's deadline ahead by the time that an item takes at the allowed rate.
@@ -258,63 +243,63 @@ class FeedWriter:
 
         A nested step keeps its items if its outermost step has a record, since a replay skips both.
         """
-        step_names = list(self._first_item_by_step)
+        step_names = list(self._first_offset_by_step)
         if not step_names:
             return
         recorded_digests = set(map(_digest, recorded_steps))
         for name in step_names:
-            outermost_step_digest = self._first_item_by_step[name].outermost_step_digest
+            outermost_step_digest = self._first_offset_by_step[name].outermost_step_digest
             is_inside_recorded_step = outermost_step_digest in recorded_digests
             if name not in recorded_steps and not is_inside_recorded_step:
                 self.discard_step(name)
 
     def discard_after_call(self, call_number: int) -> None:
-        """Discard the items that were emitted outside of steps after the call with this number.
+        """Discard the items that the task has emitted outside of steps since a numbered call.
 
-        For 3, these are the items that directly follow call 3, call 4, and so on.
+        For 3, these are the items between calls 3 and 4, between calls 4 and 5, and so on. The
+        offsets at which those groups of items begin are deleted, here and in the cluster.
         """
-        numbers = [number for number in self._first_item_after_call if number >= call_number]
+        numbers = [number for number in self._first_offset_after_call if number >= call_number]
         if not numbers:
             return
-        first_items = [self._first_item_after_call.pop(number) for number in numbers]
-        first_offset = min(item.offset for item in first_items)
-        keys_to_delete = [item.key for item in first_items]
+        group_starts = [self._first_offset_after_call.pop(number) for number in numbers]
+        first_offset = min(start.offset for start in group_starts)
+        offset_keys = [start.key for start in group_starts]
         step_name = None  # These items were emitted outside of steps.
-        self._add_discard_marker(step_name, first_offset, keys_to_delete)
+        self._add_discard_marker(step_name, first_offset, offset_keys)
 
     def discard_step(self, name: str) -> None:
         """Discard the items of a step, if it has any, because its function runs again."""
-        if (first_item := self._first_item_by_step.get(name)) is not None:
-            self._add_discard_marker(name, first_item.offset, [first_item.key])
-            del self._first_item_by_step[name]
+        if (first := self._first_offset_by_step.get(name)) is not None:
+            self._add_discard_marker(name, first.offset, [first.key])
+            del self._first_offset_by_step[name]
 
     def _add_discard_marker(
-        self, step_name: str | None, first_offset: int, keys_to_delete: list[str]
+        self, step_name: str | None, first_offset: int, offset_keys: list[str]
     ) -> None:
         """Buffer an entry that makes the feed's readers discard earlier items, and send the buffer.
 
         Args:
             step_name: The step whose items are discarded, or None for the items outside of steps.
             first_offset: The offset in the feed of the first item to discard.
-            keys_to_delete: The keys under which the cluster has stored where the discarded items
-                begin. No later run needs those offsets.
+            offset_keys: The cluster keeps a dictionary of the offsets at which groups of items
+                begin. These are the keys of the discarded groups, which the marker deletes.
         """
-        last_kept_offset = first_offset - 1
-        marker = FeedEntry(name="", step=step_name, discard_after=last_kept_offset)
-        deletions = dict.fromkeys(keys_to_delete, _DELETE_KEY)
-        buffered_marker = BufferedEntry(marker, size_bytes=0, first_offsets=deletions)
+        marker = FeedEntry(name="", step=step_name, discard_after=first_offset - 1)
+        offset_updates = dict.fromkeys(offset_keys, _OFFSET_THAT_DELETES)
+        buffered_marker = BufferedEntry(marker, size_bytes=0, first_offsets=offset_updates)
         with self.buffer.lock:
             if self.buffer.is_writable:  # Otherwise the marker could never be sent.
                 self.buffer.entries.append(buffered_marker)
         self._control.send_feed(self.buffer)
 
 
-def _key_of_step(step: DurableOperation) -> str:
+def _offset_key_of(step: DurableOperation) -> str:
     """Return the key under which the cluster stores the offset of a step's first item.
 
-    For "upload" inside "publish", the key is "DIGEST_OF_PUBLISH:upload". A later run needs the
-    digest to check whether "publish" has a record, and the name to discard the items of "upload" if
-    neither step has one.
+    For "upload" nested in "publish", the key is "DIGEST_OF_PUBLISH:upload". If "publish" has a
+    record, a replay skips both steps, so the items of "upload" must stay. A digest suffices to find
+    that record. Otherwise the replay discards the items, which requires the full name "upload".
     """
     outermost = step
     while outermost.enclosing_step is not None:

@@ -58,7 +58,7 @@ class RecordOutbox:
         self._has_recorded_markers = False
         self._stored_code_versions: set[_StepWithCodeVersion] = set()
         """For each unfinished step, the versions and patches that its records already show."""
-        self.records: Final[list[FailedStep]] = []
+        self.queued_failures: Final[list[FailedStep]] = []
         """The queued records that the cluster stores as failures, such as the tries of a step."""
         self.markers: Final[dict[str, PendingMarker]] = {}
         """By the name of their step."""
@@ -93,7 +93,7 @@ class RecordOutbox:
         # The task's timeline shows when each record began and ended. If unknown, both are now.
         now = time.monotonic()
         self._period_by_position.setdefault(stored.position, (now, now))
-        self.records.append(stored)
+        self.queued_failures.append(stored)
 
     def add_marker(
         self, name: str, next_operation: DurableOperation, skippable_at_step: str
@@ -112,33 +112,32 @@ class RecordOutbox:
 
     def replace_note(self, stored: FailedStep, note: Note) -> None:
         """Queue a copy of a recorded failure with another note, which replaces the original."""
-        self.records.append(structs.replace(stored, note=notes.encode(note)))
+        self.queued_failures.append(structs.replace(stored, note=notes.encode(note)))
 
     def withdraw(
         self, stored: FailedStep, *, has_dependents: bool, last_position_before_repair: int = 0
     ) -> None:
         """Make a failed step run again, by queuing a record of its failure that no replay raises.
 
-        The new record only shows that the step has started. It replaces the failure in the cluster,
-        or is added if the failure was never sent.
+        The new record replaces the failure, and only shows that the step has started. The first
+        such record from each version of the task's code also identifies that version in its note.
 
         Args:
             has_dependents: Whether later records may come from an `except` block for the failure,
                 such as a refund. If the step now succeeds, a replay may skip those records.
-            last_position_before_repair: Only a repair passes this. A replay may reorder
-                the calls up to there, because the step now runs again.
+            last_position_before_repair: Only a repair passes this. The repaired step finishes
+                later than it first did, so the calls up to this position may change their order.
         """
         call_note = notes.decode(stored.note)
         if self._must_store_code_version(stored.name, call_note):
             self._stored_code_versions.add(_step_with_code_version(stored.name, call_note))
-            note = _note_with_only_code_version(call_note)
+            note = _note_for_unfinished_step(call_note)
         else:
             note = Note()
         if has_dependents:
-            position_after_all_records = self.take_position()
-            note.last_dependent_position = position_after_all_records
+            note.last_dependent_position = self.take_position()  # It follows every record so far.
         note.reordered_until_position = last_position_before_repair
-        self.records.append(_failure_that_no_replay_raises(stored, note))
+        self.queued_failures.append(_failure_that_no_replay_raises(stored, note))
 
     def record_as_started(self, stored: FailedStep) -> None:
         """Queue a failure that no replay raises, and that only shows that its step has started."""
@@ -157,8 +156,10 @@ class RecordOutbox:
     def remove_sent(self, sent: Iterable[FailedStep]) -> None:
         """Remove the queued records that the cluster has now stored."""
         for failure in sent:
-            if failure in self.records:  # A concurrent call may have sent and removed it too.
-                self.records.remove(failure)
+            if (
+                failure in self.queued_failures
+            ):  # A concurrent call may have sent and removed it too.
+                self.queued_failures.remove(failure)
 
     # ------------------------------------------------------------ which code has started a step
 
@@ -193,10 +194,10 @@ class RecordOutbox:
             return  # A replay may skip a nested or threaded call, so its start proves nothing.
         encoded_note = b""
         if self._uses_patches_versions_or_renames(step.note):
-            encoded_note = notes.encode(_note_with_only_code_version(step.note))
+            encoded_note = notes.encode(_note_for_unfinished_step(step.note))
         self._unrecorded_steps.add(step, encoded_note)
 
-    def on_recorded(self, names: Iterable[str]) -> None:
+    def mark_steps_recorded(self, names: Iterable[str]) -> None:
         """Mark these steps as recorded, so that a stopping worker does not record their start."""
         for name in names:
             self._unrecorded_steps.remove(name)
@@ -220,14 +221,16 @@ def _failure_that_no_replay_raises(failure: FailedStep, note: Note) -> FailedSte
     )
 
 
-def _note_with_only_code_version(call_note: Note) -> Note:
-    """Reduce a step's note to the fields that show later code which code has started the step."""
+def _note_for_unfinished_step(call_note: Note) -> Note:
+    """Return the part of a step's note that is stored if the step starts but has no outcome."""
     return Note(
+        # Which code has started the step.
         version=call_note.version,
-        is_nested_or_threaded=call_note.is_nested_or_threaded,
-        original_name=call_note.original_name,
         patches=call_note.patches,
         declared_patches=call_note.declared_patches,
+        # The step's name before a renaming, and whether a replay may skip the call.
+        original_name=call_note.original_name,
+        is_nested_or_threaded=call_note.is_nested_or_threaded,
     )
 
 

@@ -5,7 +5,6 @@ On nodes that cannot store failures, `compat/old_nodes.py` replaces some of thes
 
 import time
 from collections.abc import Sequence
-from enum import Enum, auto
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import structs
@@ -49,13 +48,6 @@ class ReplayMetadata(NamedTuple):
     """The unrecorded failures that the task had received before it called the step."""
     position: int
     note: bytes
-
-
-class RequestStatus(Enum):
-    """Whether a request was sent, or was omitted without any `await`."""
-
-    SENT = auto()
-    OMITTED = auto()
 
 
 class StepRecorder:
@@ -110,7 +102,7 @@ class StepRecorder:
     @property
     def has_unsent_records(self) -> bool:
         """Whether `flush` has something to send, apart from held failures."""
-        has_records = bool(self._outbox.records or self._outbox.markers)
+        has_records = bool(self._outbox.queued_failures or self._outbox.markers)
         return has_records or self._unsent_divergence_text() is not None
 
     def _unsent_divergence_text(self) -> str | None:
@@ -245,14 +237,17 @@ class StepRecorder:
         # The cluster now has these records, so nothing must send them again.
         if metadata.caught_failures:  # Most steps have none, and need not take the lock.
             self._failures.on_recorded(metadata.caught_failures)
-        self._outbox.on_recorded([*(failure.name for failure in stored_failures), step.name])
+        self._outbox.mark_steps_recorded(
+            [*(failure.name for failure in stored_failures), step.name]
+        )
         self.has_new_steps = True
         return reply
 
     def _replay_metadata(self, step: DurableOperation) -> ReplayMetadata:
         """Return what a replay needs besides a step's value. `OldNodesRecorder` overrides this."""
-        may_follow_failure = step.failure_count_at_call > 0  # If not, the search can be skipped.
-        caught_failures = self._failures.held_before(step) if may_follow_failure else []
+        # A replay must raise the failures that the task had caught before it called the step.
+        has_any_earlier_call_failed = step.failure_count_at_call > 0
+        caught_failures = self._failures.held_before(step) if has_any_earlier_call_failed else []
         return ReplayMetadata(caught_failures, step.position, notes.encode(step.note))
 
     def _mark_note_if_value_is_offloaded(self, note: bytes, encoded_value: bytes) -> bytes:
@@ -312,24 +307,24 @@ class StepRecorder:
     async def flush(
         self, driver: StepDriver, held: Sequence[StepFailure], escaped_wait: str | None = None
     ) -> bool:
-        """Send the outbox, the `held` failures and any change of the task's divergence.
+        """Send the patch markers, then the queued and `held` failures and a changed divergence.
 
         Args:
             held: Exceptions that the task has received, and that every replay must now raise too.
             escaped_wait: The wait whose error has ended the attempt. A manual retry restarts it.
 
         Returns:
-            Whether this may have awaited a request, during which the run's state can have changed.
+            Whether the caller must check the run's state again, because a request was awaited.
         """
         has_markers = bool(self._outbox.markers)
         if has_markers:
             await self._record_markers_unless_run_failed(driver)
         divergence = self._unsent_divergence_text()
-        has_more_to_send = held or self._outbox.records or escaped_wait or divergence is not None
-        if has_more_to_send:
-            status = await self._send_failures_and_outbox(driver, held, escaped_wait, divergence)
-            return status is RequestStatus.SENT
-        return has_markers
+        has_failures = held or self._outbox.queued_failures or escaped_wait
+        if not has_failures and divergence is None:
+            return has_markers
+        await self._send_failures(driver, held, escaped_wait, divergence)
+        return self._attempt.nodes_store_failures  # For older nodes, that call sends no request.
 
     async def _record_markers_unless_run_failed(self, driver: StepDriver) -> None:
         """Record the queued patch markers, oldest first.
@@ -362,25 +357,22 @@ class StepRecorder:
         )
         await self._send_step_record(driver, marker, ended_at=time.monotonic())
 
-    async def _send_failures_and_outbox(
+    async def _send_failures(
         self,
         driver: StepDriver,
         held: Sequence[StepFailure],
         escaped_wait: str | None,
         divergence: str | None,
-    ) -> RequestStatus:
-        """Store the outbox's records and the `held` failures in one request.
+    ) -> None:
+        """Store the outbox's queued failures and the `held` failures in one request.
 
         Args:
             held: Exceptions that the task has received, and that every replay must now raise too.
             escaped_wait: The wait whose error has ended the attempt, if any.
             divergence: How the replay has differed from the records. "" clears the stored text,
                 and None leaves it.
-
-        Returns:
-            Always SENT. Only `OldNodesRecorder` omits the request.
         """
-        queued = list(self._outbox.records)  # More may be added during the request.
+        queued = list(self._outbox.queued_failures)  # More may be added during the request.
         failures = queued + [failure.stored for failure in held]
         await self._send(
             driver,
@@ -395,13 +387,12 @@ class StepRecorder:
                 ),
             ),
         )
-        self._failures.on_recorded(held)  # Do not send the held ones again.
-        # These steps now have a record, so a worker that stops need not add one.
-        self._outbox.on_recorded([failure.name for failure in failures])
-        self._outbox.remove_sent(queued)  # Do not send the queued ones again.
+        # Do not send these failures again, nor a record that only shows that their steps started.
+        self._failures.on_recorded(held)
+        self._outbox.mark_steps_recorded([failure.name for failure in failures])
+        self._outbox.remove_sent(queued)
         if divergence is not None:
             self._stored_divergence_text = divergence
-        return RequestStatus.SENT
 
     # ------------------------------------------------------------ all requests
 

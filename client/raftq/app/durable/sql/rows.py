@@ -120,15 +120,15 @@ def raise_if_committed_by_earlier_task(row: StepRow, task: TaskIdentity) -> None
     The new task may be the same work, enqueued again after a restore, or it may be other work.
     Skipping the step and repeating it could therefore both be wrong.
     """
-    # A recreated cluster repeats its sequence numbers, so the enqueue times are compared too.
+    # A cluster gives each task a new sequence number, but a recreated cluster reuses the numbers.
+    # So the task must also be no newer than the task that has written the row.
     has_same_sequence = row.sequence == task.sequence
-    is_enqueued_later = task.enqueued_at_ms > row.enqueued_at_ms
-    is_same_task = has_same_sequence and not is_enqueued_later
+    is_same_task = has_same_sequence and task.enqueued_at_ms <= row.enqueued_at_ms
     is_allowed_by_operator = row.sequence == ANY_SEQUENCE
     if is_same_task or is_allowed_by_operator:
         return
     committer = f"an earlier task with the id {row.task_id}"
-    if has_same_sequence:
+    if has_same_sequence:  # Only the enqueue times differ, which a clock change can cause too.
         committer += ", or by this task before the cluster's clock was stepped forward"
     raise InvalidStep(
         f"step {row.step!r} was committed by {committer}. New work needs a new id. Otherwise, "

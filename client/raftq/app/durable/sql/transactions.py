@@ -140,8 +140,8 @@ class Transaction:
         """It is read from the cluster once, before the step's row."""
         self._committed_value: bytes | None = None
         """The step's encoded value, once it is known to have committed."""
-        self._must_not_commit = False
-        """Whether a function that is still running must no longer commit."""
+        self._has_failed_or_was_interrupted = False
+        """Once this is set, a function that is still running must no longer commit."""
         self._is_fenced = False
 
     async def perform(self, step: DurableOperation) -> Outcome:
@@ -168,7 +168,7 @@ class Transaction:
         return, so that the task may handle the interruption.
         """
         self._step = step
-        self._must_not_commit = True
+        self._has_failed_or_was_interrupted = True
         if self._is_run_stopping:
             return  # No `except` block can call another step, so the outcome does not matter.
         if self._attempt.is_deployment_check:
@@ -189,9 +189,10 @@ class Transaction:
         )
 
     async def _fence_or_record_commit(self) -> bool:
-        """Prevent a later commit, or record an earlier one. Return whether the step has committed.
+        """For a step that was cancelled or timed out, return whether it has committed.
 
-        If this method fails or is interrupted, the step's outcome is unknown, so the attempt fails.
+        If so, record its value. If not, prevent a later commit. If this check fails or is itself
+        interrupted, the task cannot be given any outcome, so the attempt fails.
         """
         try:
             committed_value = await self._fence_and_read_value()
@@ -200,7 +201,7 @@ class Transaction:
                 await self._recorder.record_value(self._driver, self._step, committed_value)
         except Exception as error:
             self._fail_attempt_and_raise(error)
-        except BaseException:  # For example, a second cancellation.
+        except BaseException:  # A cancellation must propagate, so only store the attempt's failure.
             unknown_outcome = self._unknown_outcome_error("it was interrupted again")
             self._state.stop_unless_stopped(Stop(unknown_outcome.message, error=unknown_outcome))
             raise
@@ -265,20 +266,20 @@ class Transaction:
         """
         encoded_value: bytes | None = None
 
-        def finish(value: object) -> RowWrite:
+        def row_write_for(value: object) -> RowWrite:
             """Return the write of the row. The database calls this just before it commits."""
             nonlocal encoded_value
-            if self._must_not_commit or self._attempt.is_lost_or_stopping:
-                # A fence or another worker is about to change the row, so roll back already.
+            if self._has_failed_or_was_interrupted or self._attempt.is_lost_or_stopping:
+                # This run or another worker is about to change the row, so roll back already.
                 raise RowChanged(self._step.name)
             encoded_value = self._validate_and_encode(value)
-            return self._next_revision(old_row, value=encoded_value)
+            return self._write_that_replaces(old_row, value=encoded_value)
 
         _, args, kwargs = call  # The database already has the step's function.
-        transaction: Call = (self._database.run, (args, kwargs, finish), {})
+        transaction: Call = (self._database.run, (args, kwargs, row_write_for), {})
         _, error = await self._driver.call(self._step.name, transaction, timeout_seconds)
         if error is not None:
-            return _unmask_frozen_exception(error)
+            return _error_raised_by_function(error)
         assert encoded_value is not None
         return encoded_value
 
@@ -318,7 +319,7 @@ class Transaction:
 
         For example, a thread that has timed out may still be running the step's function.
         """
-        self._must_not_commit = True
+        self._has_failed_or_was_interrupted = True
         if self._committed_value is None and not self._is_fenced:
             await self._retry_or_fail_attempt(self._write_fence_unless_committed)
             self._is_fenced = True
@@ -329,10 +330,9 @@ class Transaction:
 
         The fence is a new revision of the row. It makes every pending compare-and-swap fail.
         """
-        row = await self._read_row()
-        self._remember_value_if_committed(row)
+        row = await self._read_row_and_remember_value()
         if self._committed_value is None:
-            await self._query(self._database.write, self._next_revision(row, value=None))
+            await self._query(self._database.write, self._write_that_replaces(row, value=None))
 
     async def _read_row_and_remember_value(self) -> StepRow | None:
         """Return the step's row, if it exists, and remember its value if the step has committed."""
@@ -390,10 +390,12 @@ class Transaction:
         session_id: UUID | None = getattr(self._attempt.app._access, "session_id", None)
         return UUID(key) if session_id is None else uuid5(session_id, key)
 
-    def _next_revision(self, old_row: StepRow | None, *, value: bytes | None) -> RowWrite:
+    def _write_that_replaces(self, old_row: StepRow | None, *, value: bytes | None) -> RowWrite:
         """Return a write of the step's row that succeeds only if the row is still `old_row`.
 
-        With a `value` of None it is a fence: only its new revision matters.
+        Args:
+            value: The step's value, or None to write only a new revision, which makes the pending
+                writes of other runs fail.
         """
         task = self._task_identity
         assert task is not None  # It was read before `old_row`.
@@ -406,8 +408,7 @@ class Transaction:
             enqueued_at_ms=task.enqueued_at_ms,
             written_at_ms=now_ms(),
             arguments=self._arguments_column,
-            # Only a value with content passes through the codecs. None and b"" are stored as is.
-            value=self._codecs.encode_inline(value) if value else value,
+            value=None if value is None else self._codecs.encode_inline(value),
         )
         return RowWrite(row, replaces=None if old_row is None else old_row.revision)
 
@@ -480,12 +481,12 @@ class Transaction:
         )
 
 
-def _unmask_frozen_exception(error: Exception) -> Exception:
-    """Return the exception that a step's function has really raised, which is usually `error`.
+def _error_raised_by_function(error: Exception) -> Exception:
+    """Return the exception of a SQL step's function, given the error of its transaction.
 
-    If it raises a frozen dataclass, the database's `with` blocks fail to set `__traceback__` on it,
-    and raise that failure instead. The original is recovered afterwards, because a wrapper around
-    those blocks would keep a time limit from interrupting a commit that hangs.
+    The two differ only if the function raises a frozen dataclass. The database's `with` blocks then
+    try to set its `__traceback__`, and raise FrozenInstanceError in its place.
     """
-    original = replaced_by(error)
-    return original if isinstance(original, Exception) else error
+    # Wrapping the `with` blocks instead would keep a time limit from interrupting a hung commit.
+    frozen_exception = replaced_by(error)  # This is None unless `error` has replaced one.
+    return frozen_exception if isinstance(frozen_exception, Exception) else error
