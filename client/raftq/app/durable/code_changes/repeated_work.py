@@ -51,10 +51,7 @@ class RepeatedWorkGuard:
             return  # This is the common case, in which none of the checks can find anything.
         self.stop_if_unfinished_step_skipped(f"reached the new step {operation.name!r}")
         self._diverge_if_recorded_under_other_name(operation)
-        operation.note.is_inserted = self._has_older_code_begun_later_steps(operation)
-        if operation.note.is_inserted:
-            self._diverge_if_inserted_after_unknown_branch()
-            self._cursor.inserted_step_names.append(operation.name)
+        self._mark_if_inserted(operation)
 
     def stop_if_unfinished_step_skipped(self, event: str) -> None:
         """Stop a run that has skipped a step which an earlier run began and did not finish.
@@ -110,53 +107,49 @@ class RepeatedWorkGuard:
             if _is_same_work(operation.note, record.note)
         ]
         has_replayed_same_work = any(record.is_called for record in records_of_same_work)
-        if not has_replayed_same_work:
-            return records_of_same_work
-        # The task has replayed this work and now calls it again, so it means to do the work twice.
-        # That is a mistake only if older code has also done the work a second time, in a record
-        # that this run has not reached yet.
-        return [
-            record
-            for record in records_of_same_work
-            if record in operation.older_code_records_ahead and not record.is_called
-        ]
+        if has_replayed_same_work:
+            # The task sends the same reminder twice on purpose, for example. The second reminder
+            # is a mistake only if older code has sent a second one too.
+            return [
+                record
+                for record in _older_records_after(operation)
+                if record in records_of_same_work
+            ]
+        return records_of_same_work
 
-    def _has_older_code_begun_later_steps(self, operation: DurableOperation) -> bool:
-        """Return whether older code has already begun steps that come after a new operation.
+    def _mark_if_inserted(self, operation: DurableOperation) -> None:
+        """Mark a new operation as inserted if older code has finished or begun a later step.
 
         For example, version 1 recorded "a" and "c", and version 2 inserts "b" between them.
         """
-        has_later_outcomes = any(
-            not record.is_called for record in operation.older_code_records_ahead
-        )
-        return has_later_outcomes or self._is_before_steps_where_older_code_stopped()
+        has_later_outcomes = bool(_older_records_after(operation))
+        operation.note.is_inserted = has_later_outcomes or self._is_older_unfinished_step_ahead()
+        if operation.note.is_inserted:
+            self._diverge_if_older_patch_answer_is_unknown()
+            self._cursor.inserted_step_names.append(operation.name)
 
-    def _is_before_steps_where_older_code_stopped(self) -> bool:
-        """Return whether this run has yet to reach the steps that older code left unfinished.
-
-        Those steps show where older code stopped, so calling any one of them reaches that point.
-        """
-        unfinished_steps = self._unfinished_steps_of_older_code()
-        has_reached_that_point = any(record.is_called for record in unfinished_steps)
-        if has_reached_that_point:
+    def _is_older_unfinished_step_ahead(self) -> bool:
+        """Return whether this run has yet to reach the steps that older code left unfinished."""
+        older_steps = self._unfinished_steps_of_older_code()
+        # Older code stopped at these steps, so this run catches up by calling any one of them.
+        has_caught_up = any(step.is_called for step in older_steps)
+        if has_caught_up:
             return False
-        # A run that has received a later outcome has passed that point without calling the steps.
-        steps_not_passed = self._cursor.unfinished_steps_ahead()
-        return any(record in unfinished_steps for record in steps_not_passed)
+        # This run may also have skipped the steps, in which case they are no longer ahead.
+        return any(step in older_steps for step in self._cursor.unfinished_steps_ahead())
 
     def _unfinished_steps_of_older_code(self) -> set[StepRecord]:
         """Return the records of the unfinished steps that only older code has started."""
         records = self._records.unfinished_steps
-        # If version 2 starts a step three times, only the first record has the version, and the
-        # other two look like version 1. So one record of current code excludes its step's name.
-        names_started_by_current_code = {
-            record.name
-            for record in records
-            if _version_or_first(record) >= self._records.replay_version
-        }
-        return {record for record in records if record.name not in names_started_by_current_code}
+        # To save space, a step that fails repeatedly stores its version in only one of its records.
+        highest_version_by_name = {record.name: FIRST_VERSION for record in records}
+        for record in records:
+            if record.note.version > highest_version_by_name[record.name]:
+                highest_version_by_name[record.name] = record.note.version
+        this_version = self._records.replay_version
+        return {record for record in records if highest_version_by_name[record.name] < this_version}
 
-    def _diverge_if_inserted_after_unknown_branch(self) -> None:
+    def _diverge_if_older_patch_answer_is_unknown(self) -> None:
         """Diverge at an inserted step if the branch that older code took at a patch is unknown.
 
         Older code may have taken the `else` of an `if run.patched(…)`, while this run took the
@@ -189,9 +182,10 @@ class RepeatedWorkGuard:
             )
 
 
-def _version_or_first(record: StepRecord) -> int:
-    """Return the `version=` of the code that made a record, or 1 if the record stores none."""
-    return record.note.version or FIRST_VERSION
+def _older_records_after(operation: DurableOperation) -> list[StepRecord]:
+    """Return the outcomes that older code recorded beyond the place of a new operation."""
+    # The list dates from the operation's call, and a subtask may have called some records since.
+    return [record for record in operation.older_code_records_ahead if not record.is_called]
 
 
 def _is_same_work(new: Note, old: Note) -> bool:

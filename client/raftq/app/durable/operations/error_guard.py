@@ -32,26 +32,24 @@ class OperationErrorGuard:
         pass
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        """Inspect the exception that an operation raises, before the task can catch it.
-
-        An error of raftq itself, such as a limit, is marked as fatal. If the run is ending, this
-        also keeps track of where its exception was raised. The exception always propagates.
-        """
+        """Inspect the exception that an operation raises, and let it propagate to the task."""
         if error is None:
             return
-        if isinstance(error, RaftqError) and not self._may_task_handle(error):
+        if isinstance(error, RaftqError) and not self._is_repeated_by_every_replay(error):
+            # If the task handled this error, such as a limit, a replay could take another path.
             self._state.mark_fatal_or_warn(error)
-        if not self._state.is_ending:
-            return
+        if self._state.is_ending:
+            self._prepare_for_unwinding()
 
-        # The error, which is usually `Suspended`, now unwinds the task's function or a subtask.
+    def _prepare_for_unwinding(self) -> None:
+        """Prepare for `Suspended` or a fatal error to unwind the task's function or a subtask."""
         subtask = self._current_subtask()
         if subtask is None:
             # This flag makes the worker warn if the task's function swallows the error.
             self._state.was_suspended_raised_in_function = True
         else:
             # The subtask may never be awaited now, and asyncio would then log the error.
-            subtask.add_done_callback(_retrieve_exception)
+            subtask.add_done_callback(_silence_never_retrieved_log)
 
     def _current_subtask(self) -> asyncio.Task[Any] | None:
         """Return the subtask that is running, or None in the task's function or in a thread."""
@@ -59,7 +57,7 @@ class OperationErrorGuard:
         is_task_function = asyncio_task is self._attempt.function_thread_or_task
         return None if is_task_function else asyncio_task
 
-    def _may_task_handle(self, error: RaftqError) -> bool:
+    def _is_repeated_by_every_replay(self, error: RaftqError) -> bool:
         """Return whether every replay repeats an error, so that an `except` block may act on it."""
         return (
             isinstance(error, WaitTimeout | TaskFailed | InvalidArguments)
@@ -78,7 +76,7 @@ class OperationErrorGuard:
         return any(failure.error is error for failure in reversed(self._failures.received))
 
 
-def _retrieve_exception(subtask: asyncio.Task[Any]) -> None:
+def _silence_never_retrieved_log(subtask: asyncio.Task[Any]) -> None:
     """Keep asyncio from logging that nothing has retrieved the exception of a subtask."""
     if not subtask.cancelled():
         subtask.exception()

@@ -47,15 +47,19 @@ class Interruptions:
         second case the exception becomes the operation's failure, so that every replay repeats it.
         """
         self._stop_run_if_unsafe_to_continue(operation)
-        self._record_unfinished_step_if_attempt_fails(operation)
+        self._queue_unfinished_step_if_attempt_is_failing(operation)
         if _contains_suspension(error) or self._state.is_ending:
             return  # The task cannot call another operation, so no replay needs the exception.
 
-        self._prepare_cursor_for_repeated_call(operation)
-        if _is_asyncio_cancellation(operation, error):
-            self._replay_or_hold_cancellation(driver, operation, error)
-        else:  # For example, the task has reached its time limit.
+        self._prepare_cursor_in_case_task_calls_again(operation)
+        record = operation.loaded_record
+        if not _is_asyncio_cancellation(operation, error):  # For example, the task's time limit.
             self._hold_new_failure(operation, error, operation.note)
+        elif record is not None and record.is_cancellation:  # An earlier run cancelled it too.
+            self._failures.add_replayed_failure(operation, record, error)
+        else:
+            note = self._note_with_time_of_cancellation(driver, operation)
+            self._hold_new_failure(operation, error, note)
 
     def _stop_run_if_unsafe_to_continue(self, operation: DurableOperation) -> None:
         """Mark the run as stopped if the task must not continue after an interrupted operation."""
@@ -67,16 +71,16 @@ class Interruptions:
             stop = Stop("a wait was interrupted after it had taken a signal")
             self._state.stop_unless_stopped(stop)
 
-    def _record_unfinished_step_if_attempt_fails(self, operation: DurableOperation) -> None:
-        """Record that a step has started, if the attempt of a strict task fails during that step.
+    def _queue_unfinished_step_if_attempt_is_failing(self, operation: DurableOperation) -> None:
+        """Queue a record that a step has started, if an `@app.durable` fails during that step.
 
         An interrupted "charge" may have charged the card. Without a record, a later `run.patched`
         could replace that step, and charge again.
         """
         attempt_error = self._attempt_error()
-        has_recorded_value = operation.new_record is not None
-        is_unfinished = operation.has_started and not has_recorded_value
-        if attempt_error and operation.note.is_strict_step and is_unfinished:
+        if not (attempt_error and operation.note.is_strict_step):
+            return
+        if operation.has_started and operation.new_record is None:  # A replayed step never starts.
             description = f"interrupted by {type(attempt_error).__qualname__}"
             self._outbox.add_unfinished(operation, description)
 
@@ -86,7 +90,7 @@ class Interruptions:
         error_of_stop = None if stop is None else stop.error
         return self._state.fatal_error or error_of_stop
 
-    def _prepare_cursor_for_repeated_call(self, operation: DurableOperation) -> None:
+    def _prepare_cursor_in_case_task_calls_again(self, operation: DurableOperation) -> None:
         """Leave the right record in the cursor, in case the task repeats an interrupted call.
 
         For example, a timeout cancels "pay" just after its value was recorded. If the task catches
@@ -102,17 +106,6 @@ class Interruptions:
         if operation.new_record is not None:  # The value was recorded, but has not been returned.
             self._cursor.keep_for_next_call(operation.new_record)
 
-    def _replay_or_hold_cancellation(
-        self, driver: StepDriver, operation: DurableOperation, error: BaseException
-    ) -> None:
-        """Add an operation's cancellation to this run's failures, as a replayed or a new one."""
-        record = operation.loaded_record
-        if record is not None and record.is_cancellation:  # An earlier run has cancelled it too.
-            self._failures.add_replayed_failure(operation, record, error)
-        else:
-            note = self._note_with_time_of_cancellation(driver, operation)
-            self._hold_new_failure(operation, error, note)
-
     def _note_with_time_of_cancellation(
         self, driver: StepDriver, operation: DurableOperation
     ) -> Note:
@@ -121,6 +114,7 @@ class Interruptions:
         return structs.replace(
             operation.note,
             cancelled_at_run_ms=self._attempt.elapsed_ms,
+            # This is not a time, but the last received position and the event-loop iteration.
             cancellation_moment=driver.turns.cancellation_moment,
         )
 

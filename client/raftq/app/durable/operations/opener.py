@@ -68,15 +68,18 @@ class Opener:
         note.version = self._attempt.version
         note.is_nested_or_threaded = is_nested or is_threaded
 
-        operation = self._create_operation_with_records(name, note, enclosing_step)
+        operation = self._find_records_and_create_operation(name, note, enclosing_step)
         self._patches.add_answers_and_queue_markers(operation)
         record = operation.loaded_record
         if record is None:
-            self._remember_older_code_records_ahead(operation)
+            if self._records.from_older_code and not is_nested:
+                # `RepeatedWorkGuard` uses these records to detect a renamed or an inserted step.
+                operation.older_code_records_ahead = self._cursor.older_code_records_ahead()
             self._raise_if_step_limit_reached(name)
         elif record.is_completed:  # The record of a failure has no kind.
             self._raise_if_kind_differs(record.step, kinds)
-        self._reserve_name_and_report_call(driver, operation)
+        self._calls.reserve_name(name, operation)
+        self._notify_feed_turns_and_dry_run(driver, operation)
         return operation
 
     def _is_threaded_call(self, driver: StepDriver) -> bool:
@@ -95,7 +98,7 @@ class Opener:
                 "a replay cannot repeat; use the async methods, such as `await run.astep(…)`"
             )
 
-    def _create_operation_with_records(
+    def _find_records_and_create_operation(
         self, name: str, note: Note, enclosing_step: DurableOperation | None
     ) -> DurableOperation:
         """Match a call with the records that earlier runs have made, and return its operation."""
@@ -112,21 +115,11 @@ class Opener:
             failure_count_at_call=self._failures.next_failure_number,
         )
 
-    def _remember_older_code_records_ahead(self, operation: DurableOperation) -> None:
-        """Store on a new operation which records of older code the replay has not reached yet.
-
-        `RepeatedWorkGuard` later uses them to detect a renamed or an inserted step. It does not
-        check nested steps.
-        """
-        if self._records.from_older_code and not operation.is_nested:
-            operation.older_code_records_ahead = self._cursor.older_code_records_ahead()
-
-    def _reserve_name_and_report_call(
+    def _notify_feed_turns_and_dry_run(
         self, driver: StepDriver, operation: DurableOperation
     ) -> None:
-        """Reserve an operation's name, and report its call to the feed, the turns and a dry run."""
-        self._calls.reserve_name(operation.name, operation)
-        if not operation.is_nested:  # The number shows a replay which `emit`s preceded the call.
+        """Report that the task has called an operation to the parts that track its calls."""
+        if not operation.is_nested:  # The feed tracks which `emit`s precede each top-level call.
             self._feed.on_top_level_call(operation)
         if driver.turns is not None:  # Only async calls take turns.
             driver.turns.on_called(operation)
@@ -164,22 +157,16 @@ class Opener:
     ) -> StepRecord | None:
         """Give a signal wait a record that has another name, and return that record.
 
-        For example, a wait for "a" gets the record "signal:a|b" of a deployment that also waited
-        for "b".
+        For example, a wait for "a" gets the record "signal:a|b" of code that also waited for "b".
         """
         self._state.raise_if_ending()
         self._calls.reserve_name(record_name)  # No other call may replay the same record.
-        wait.loaded_record, _failed_tries = self._cursor.match_call(record_name)
-        self._feed.drop_withheld_items_if_recorded(
-            wait
-        )  # The feed has treated the wait as a new call so far.
+        wait.loaded_record = self._cursor.match_call(record_name).outcome
+        # A replay withholds the items of `emit`. The record proves that an earlier run has reached
+        # this wait, and so has already sent the items before it.
+        self._feed.drop_withheld_items_if_recorded(wait)
         return wait.loaded_record
 
-    def may_subtask_resume_replay(self) -> bool:
-        """Return whether a subtask may soon call required records, although the replay has paused.
-
-        A subtask's signal wait may have just been given a record that older code made under
-        another name. That subtask then continues to the recorded calls that follow its wait.
-        """
-        has_older_code_records = bool(self._records.from_older_code)
-        return has_older_code_records and len(self._cursor.uncalled_required) > 0
+    def has_older_code_and_uncalled_records(self) -> bool:
+        """Return whether older code has made records, and any required record is still uncalled."""
+        return bool(self._records.from_older_code and self._cursor.uncalled_required)

@@ -21,7 +21,7 @@ from raftq.app.durable.run.calls import Calls
 from raftq.app.durable.run.divergence import diverge_if_records_skipped
 from raftq.app.durable.run.operation import DurableOperation, Outcome, Perform
 from raftq.app.durable.run.state import RunState
-from raftq.app.errors import InvalidStep, Suspended
+from raftq.app.errors import InvalidStep
 from raftq.app.errors.groups import leaves
 from raftq.protocol.errors import Conflict
 from raftq.protocol.steps import RecordedStep
@@ -74,7 +74,8 @@ class Performer:
         await self._recorder.require_step_support(driver)
         self._raise_unless_operation_may_begin(operation)
         self._report_new_operation(operation)
-        if self._may_have_failures_or_outbox_to_send(operation):
+        has_task_received_failures = operation.failure_count_at_call > 0
+        if has_task_received_failures or self._recorder.has_unsent_records:
             await self._record_caught_failures(driver, operation)
 
         self._calls.mark_started(operation)
@@ -83,12 +84,14 @@ class Performer:
         operation.is_running = False
 
         if isinstance(result, _Failure):
-            await self._wait_for_turn_and_hold_failure(driver, operation, result)
+            self._suspend_or_mark_fatal_if_raftq_failed(result)
+            await self._wait_for_turn_and_hold_failure(driver, operation, result.error)
             return result.error
         operation.new_record = result
         # Concurrent operations return in the order of their positions, as they will in a replay.
-        await driver.wait_to_return(operation, self._take_position_unless_assigned(operation))
-        self._advance_cursor(operation)
+        position = self._take_position_unless_assigned(operation)
+        await driver.wait_to_return(operation, position)
+        self._mark_outcome_received(operation)
         return result
 
     # ------------------------------------------------------------ before it begins
@@ -99,7 +102,7 @@ class Performer:
         The run diverges if the operation would skip or repeat recorded work. That raises only in an
         `@app.durable`, and logs a warning in any other task.
         """
-        self._raise_if_run_stopped_or_failed()
+        self._raise_if_run_stopped_or_function_raised()
         if self._repair.is_dry_run:
             self._raise_end_of_dry_run(operation)
         if operation.note.is_nested_or_threaded:
@@ -107,14 +110,12 @@ class Performer:
         self._diverge_if_records_skipped(operation)
         self._repeated_work.check_for_repeat_and_mark_insertion(operation)
 
-    def _raise_if_run_stopped_or_failed(self) -> None:
-        """Raise `Suspended` if the run has stopped, or if the task's function has raised.
-
-        If the function has returned normally, a step that a subtask had called may still begin.
-        """
-        self._state.raise_if_stopped()
+    def _raise_if_run_stopped_or_function_raised(self) -> None:
+        """Keep an operation from beginning after the run has stopped or its function has raised."""
         if self._state.has_function_raised:
-            raise Suspended("the task's function has already ended")
+            self._state.raise_if_ending()  # The function has ended, so this always raises.
+        else:  # Even if the function has returned, a step that a subtask had called may begin.
+            self._state.raise_if_stopped()
 
     def _raise_end_of_dry_run(self, operation: DurableOperation) -> NoReturn:
         """End a dry run of `raftq task repair` at a new operation, which it must not begin."""
@@ -138,12 +139,8 @@ class Performer:
         if self._attempt.deployment_observer is not None:  # Only `raftq replay` sets an observer.
             self._attempt.deployment_observer(operation)
         if self._feed.is_replaying and not operation.is_nested:
-            # The feed has withheld the items of `emit` as repeats. From now on, they are new.
+            # A new top-level call ends the replay, so `emit` no longer repeats earlier items.
             self._feed.end_replay(self._calls.open_operations)
-
-    def _may_have_failures_or_outbox_to_send(self, operation: DurableOperation) -> bool:
-        """Return whether anything may need recording before an operation begins, which is rare."""
-        return operation.failure_count_at_call > 0 or self._recorder.has_unsent_records
 
     async def _record_caught_failures(
         self, driver: StepDriver, operation: DurableOperation
@@ -162,43 +159,42 @@ class Performer:
         failures_to_record = [] if is_same_step_again else caught_failures
         has_sent_request = await self._recorder.flush(driver, failures_to_record)
         if has_sent_request:  # The run may have stopped during the request.
-            self._raise_if_run_stopped_or_failed()
+            self._raise_if_run_stopped_or_function_raised()
 
     # ------------------------------------------------------------ after it has ended
 
-    async def _wait_for_turn_and_hold_failure(
-        self, driver: StepDriver, operation: DurableOperation, failure: _Failure
-    ) -> None:
-        """Wait for a failed operation's turn to return, and hold its failure in memory.
+    def _suspend_or_mark_fatal_if_raftq_failed(self, failure: _Failure) -> None:
+        """Keep the task from handling a failure that comes from raftq, and not from its own code.
 
-        If the worker or the nodes have caused the failure, raise `Suspended` instead.
-        """
-        self._raise_if_worker_or_nodes_caused(failure.error)
-        if failure.fatal_error is not None:
-            self._state.mark_fatal_or_warn(failure.fatal_error)
-        if not driver.is_blocking:
-            await _yield_to_preserve_exception_context()
-        await driver.wait_to_return(operation, self._take_position_unless_assigned(operation))
-        self._failures.hold(operation, failure.error, operation.note)
-        self._advance_cursor(operation)
-
-    def _raise_if_worker_or_nodes_caused(self, error: BaseException) -> None:
-        """Raise `Suspended` if an operation's error may come from a stopping worker or old nodes.
-
-        The task must not handle such an error, because the operation may succeed in the next run.
+        A stopping worker and outdated nodes raise `Suspended`, because the next run may succeed.
         """
         self._state.raise_if_stopped()  # A stopping worker interrupts the step's function.
-        self._state.requeue_and_raise_if_nodes_too_old(error)
+        self._state.requeue_and_raise_if_nodes_too_old(failure.error)
+        if failure.fatal_error is not None:  # For example, the step's value is too large to store.
+            self._state.mark_fatal_or_warn(failure.fatal_error)
+
+    async def _wait_for_turn_and_hold_failure(
+        self, driver: StepDriver, operation: DurableOperation, error: BaseException
+    ) -> None:
+        """Wait for a failed operation's turn to return, and hold its failure in memory."""
+        if not driver.is_blocking:
+            # After an awaited future has failed, asyncio resumes this coroutine with `throw`. Until
+            # the coroutine yields again, raising `error` could give it the wrong `__context__`.
+            await asyncio.sleep(0)
+        position = self._take_position_unless_assigned(operation)
+        await driver.wait_to_return(operation, position)
+        self._failures.hold(operation, error, operation.note)
+        self._mark_outcome_received(operation)
 
     def _take_position_unless_assigned(self, operation: DurableOperation) -> int:
         """Return the position of an operation's outcome, or take the next one if it has none."""
         has_position = operation.position != 0  # An outcome gets one when it is recorded.
         return operation.position if has_position else self._outbox.take_position()
 
-    def _advance_cursor(self, operation: DurableOperation) -> None:
-        """Move the replay's cursor past a new operation whose outcome the task now receives."""
+    def _mark_outcome_received(self, operation: DurableOperation) -> None:
+        """Update the cursor, which tracks this run's progress, when a new operation returns."""
         self._cursor.mark_position_received(operation.position, operation.note)
-        # Earlier runs may have recorded failed tries, which must not count for a later call.
+        # Discard the failed tries of earlier runs, so that a later call of the name starts afresh.
         self._cursor.consume_records(operation.name)
 
 
@@ -214,18 +210,12 @@ async def _do_work_and_catch(
     try:
         outcome = await do_work(operation)
     except Exception as raftq_error:
-        return _failure_from_raftq(operation, raftq_error)
+        if operation.note.is_spawn and isinstance(raftq_error, Conflict):
+            return _Failure(raftq_error)  # The child's unique key is taken. The task may catch it.
+        return _Failure(raftq_error, fatal_error=raftq_error)
     if isinstance(outcome, RecordedStep):
         return outcome
     return _failure_from_step_function(outcome)
-
-
-def _failure_from_raftq(operation: DurableOperation, error: Exception) -> _Failure:
-    """Return the failure for an error that raftq itself has raised, which is usually fatal."""
-    is_unique_key_of_child_taken = operation.note.is_spawn and isinstance(error, Conflict)
-    if is_unique_key_of_child_taken:  # The task may handle this error like a step's own failure.
-        return _Failure(error)
-    return _Failure(error, fatal_error=error)
 
 
 def _failure_from_step_function(error: BaseException) -> _Failure:
@@ -237,13 +227,3 @@ def _failure_from_step_function(error: BaseException) -> _Failure:
         if isinstance(leaf, InvalidStep):
             return _Failure(error, fatal_error=leaf)
     return _Failure(error)
-
-
-async def _yield_to_preserve_exception_context() -> None:
-    """Yield to the event loop once, so that the next exception gets the right `__context__`.
-
-    If an awaited future has failed, asyncio resumes the coroutine with `throw`. Until the coroutine
-    yields again, Python can give a raised exception the wrong context. After a sleep, asyncio
-    resumes the coroutine with `send`, which does not have this problem.
-    """
-    await asyncio.sleep(0)

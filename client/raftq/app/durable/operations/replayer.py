@@ -65,7 +65,10 @@ class RecordReplayer:
             self._attempt.deployment_observer(operation)
         if before_return is not None:
             await before_return(record)
-        self._advance_cursor_and_check_order(record)
+        later_record = self._cursor.advance_and_find_later_returned(record)
+        if later_record is not None:
+            self._report_changed_order(record, later_record)
+        self._cursor.consume_records(record.name)  # Another call must not replay the same record.
         return record.step if record.is_completed else self._replay_failure(operation, record)
 
     def _replay_failure(self, operation: DurableOperation, record: StepRecord) -> BaseException:
@@ -78,13 +81,6 @@ class RecordReplayer:
         )
         self._failures.add_replayed_failure(operation, record, error)
         return error
-
-    def _advance_cursor_and_check_order(self, record: StepRecord) -> None:
-        """Move the cursor past a record, and report if a later record has already returned."""
-        later_record = self._cursor.advance_and_find_later_returned(record)
-        if later_record is not None:
-            self._report_changed_order(record, later_record)
-        self._cursor.consume_records(record.name)
 
     def _report_changed_order(self, record: StepRecord, later_record: StepRecord) -> None:
         """Report that `later_record` has returned before `record`, unlike in the recorded run.
@@ -148,7 +144,8 @@ class RecordReplayer:
             missing_name: An attribute that could not be stored, such as "HTTPError.response", or a
                 class that this worker's code does not have.
         """
-        if self._state.has_function_ended:  # There is no run left to end.
+        if self._state.has_function_ended:
+            # Code such as an error reporter reads an attribute, and there is no run left to end.
             raise AttributeError(
                 f"the attribute {missing_name!r} was not recorded with the exception"
             )

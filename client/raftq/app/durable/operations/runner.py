@@ -84,7 +84,7 @@ class OperationRunner:
             if resolve_interruption is not None and operation.is_new:
                 operation.resolve_interruption = resolve_interruption
                 self._calls.watch_sql_step(operation)
-            record = operation.loaded_record or await self._wait_to_begin_or_find_substitute(
+            record = operation.loaded_record or await self._wait_for_turn_and_find_substitute(
                 driver, operation, find_substitute
             )
             if record is None:
@@ -102,19 +102,17 @@ class OperationRunner:
         finally:
             self._close(driver, operation, outcome)
 
-    async def _wait_to_begin_or_find_substitute(
+    async def _wait_for_turn_and_find_substitute(
         self,
         driver: StepDriver,
         operation: DurableOperation,
         find_substitute: Callable[[], str | None] | None,
     ) -> StepRecord | None:
-        """Wait until a call without a record may begin, and return its substitute record, if any.
-
-        Only a signal wait can have a substitute, which is a record with another name. For example,
-        a wait for "a" replays the record "signal:a|b" of a deployment that also waited for "b".
+        """Wait until a call without a record may begin, and return a substitute record, if any.
 
         Args:
-            find_substitute: Returns the name of the substitute, if there is one.
+            find_substitute: Only for a signal wait. Returns the name of a record to replay instead.
+                For example, a wait for "a" replays "signal:a|b", which previous code has recorded.
         """
         await self._wait_for_cancelled_sql_steps(operation)
         await driver.wait_to_begin(operation)  # Concurrent calls with records return first.
@@ -123,8 +121,9 @@ class OperationRunner:
         if substitute_name is not None:
             return self._opener.assign_substitute_record(operation, substitute_name)
 
-        if driver.turns is not None and self._opener.may_subtask_resume_replay():
-            # Let that subtask go first. Otherwise this call would seem to skip its records.
+        if driver.turns is not None and self._opener.has_older_code_and_uncalled_records():
+            # Another subtask may have just found a substitute, and may call the uncalled records
+            # next. Wait for one more turn, so that this call does not seem to skip those records.
             await driver.turns.wait(operation, Turn.BEGIN)
         return None
 

@@ -38,7 +38,7 @@ class StepPolicy:
             raise InvalidStep("the retries of a step need max_attempts, such as max_attempts=5")
         if max_attempts is not None:
             _raise_if_max_attempts_is_invalid(max_attempts)
-        self.attempts_max: Final = max_attempts
+        self.tries_max: Final = max_attempts
         """None lets the first exception reach the task, which may then be retried as a whole."""
         self.formerly: Final = formerly
         try:
@@ -53,7 +53,7 @@ class StepPolicy:
     @property
     def has_retries(self) -> bool:
         """Whether the step's function may be tried more than once."""
-        return self.attempts_max is not None and self.attempts_max > 1
+        return self.tries_max is not None and self.tries_max > 1
 
     def retry_delay_ms(self, error: Exception, failed_try_count: int) -> int | None:
         """Return the delay before a failed step's next try, or None if it gets no other try.
@@ -64,7 +64,7 @@ class StepPolicy:
         # A `RetryLater` error may request its own delay. An error is final if it is listed in
         # `fail_on`, or is missing from `retry_for`.
         requested_delay_ms, is_error_final = terms(error, self._retry_rules)
-        has_tries_left = self.attempts_max is not None and failed_try_count < self.attempts_max
+        has_tries_left = self.tries_max is not None and failed_try_count < self.tries_max
         is_time_limit_of_task = isinstance(error, TimeLimitExceeded)
         if is_error_final or is_time_limit_of_task or not has_tries_left:
             return None

@@ -54,7 +54,7 @@ class StepRetries:
 
         Otherwise return normally, so that the task receives `error`.
         """
-        if policy.attempts_max is None:
+        if policy.tries_max is None:  # The step has no `max_attempts`, so only its task is retried.
             return
         # An error that only means that the nodes need an upgrade must not use up a try.
         self._state.requeue_and_raise_if_nodes_too_old(error)
@@ -65,7 +65,7 @@ class StepRetries:
             return
 
         self._state.raise_if_stopped()
-        error_prefix = f"try {try_number} of {policy.attempts_max}: "
+        error_prefix = f"try {try_number} of {policy.tries_max}: "
         await self._record_failed_try(driver, step, error, error_prefix)
         self._warn_if_backoff_delays_cancellation(step)
         backoff = WaitItem(self._attempt.token, step.name, delay_ms, is_backoff=True)

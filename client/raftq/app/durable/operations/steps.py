@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple, cast
 from uuid import uuid5
 
 from raftq.app.durable.code_changes import renamed_steps
+from raftq.app.durable.code_changes.renamed_steps import StepNames
 from raftq.app.durable.drivers.driver import CallFunction, StepDriver
 from raftq.app.durable.feeds.run_feed import RunFeed
 from raftq.app.durable.mistakes import mutated_arguments
@@ -91,23 +92,25 @@ class Steps:
         function, args, kwargs = work
         _reject_if_not_callable(name, function)
         value_type = step_type(self._attempt.app.serializer, name, function)
-        if policy.attempts_max is not None:
+        if policy.tries_max is not None:
             self._state.require_nodes_since(Since.STEP_FAILURES, "a step with max_attempts")
         arguments_digest = step_digests.of_arguments(args, kwargs)
-
-        # Unless the step has been renamed, `record_name` is `name`, and `original_name` is "".
-        record_name, original_name = renamed_steps.resolve_step_names(
-            self._records, self._cursor, name, policy.formerly
-        )
-        # A renamed step keeps the idempotency key of its original name.
-        self._calls.reserve_idempotency_key(name, original_name or record_name)
-
+        record_name, original_name = self._resolve_names_and_reserve_key(name, policy.formerly)
         note = Note(arguments_digest=arguments_digest, original_name=original_name)
         if self._needs_function_digest(record_name):
             note.function_digest = step_digests.of_function(function, args, kwargs)
         if policy.formerly:  # Records with the step's former name must not count as skipped.
             self._cursor.mark_name_reached(policy.formerly)
         return StepCall(driver, record_name, note, work, policy, value_type)
+
+    def _resolve_names_and_reserve_key(self, name: str, former_name: str) -> StepNames:
+        """Find the names of a step that may have been renamed, and reserve its idempotency key."""
+        record_name, original_name = names = renamed_steps.resolve_step_names(
+            self._records, self._cursor, name, former_name
+        )
+        # Only a renamed step has an `original_name`, and the renaming must not change its key.
+        self._calls.reserve_idempotency_key(name, original_name or record_name)
+        return names
 
     def _needs_function_digest(self, record_name: str) -> bool:
         """Return whether a step of an `@app.durable` may now call its function.
@@ -136,20 +139,7 @@ class Steps:
     ) -> Coroutine[Any, Any, Outcome]:
         """Return the coroutine that replays a SQL step, or performs it in a transaction."""
         function.check_driver(call.name, call.driver)
-        transaction = self._create_transaction(call, function)
-        return self._runner.replay_or_perform(
-            call.driver,
-            call.name,
-            _KINDS,
-            call.note,
-            perform=transaction.perform,
-            # Before the task sees an interruption, raftq must know whether the step has committed.
-            resolve_interruption=transaction.resolve_interruption,
-        )
-
-    def _create_transaction(self, call: StepCall, function: SqlStep) -> Transaction:
-        """Return the transaction in which a SQL step calls its function."""
-        return Transaction(
+        transaction = Transaction(
             function.database,
             call.driver,
             call.value_type,
@@ -159,6 +149,15 @@ class Steps:
             perform_step=partial(self._perform_in_transaction, call),
             encode=partial(self._encode, call),
             idempotency_key=self.idempotency_key,
+        )
+        return self._runner.replay_or_perform(
+            call.driver,
+            call.name,
+            _KINDS,
+            call.note,
+            perform=transaction.perform,
+            # Before the task sees an interruption, raftq must know whether the step has committed.
+            resolve_interruption=transaction.resolve_interruption,
         )
 
     def idempotency_key(self, step: DurableOperation) -> str:
