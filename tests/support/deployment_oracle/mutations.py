@@ -162,7 +162,8 @@ MUTATIONS = {
         deploy(ROLLBACK, replaced("version")),
     ),
     "older code never leaves a task": Mutation(
-        _returning(NewerCode, "stop_if_replay_failed"), deploy(ROLLBACK, replaced("version"))
+        _returning(NewerCode, "try_branches_or_suspend_if_replay_failed"),
+        deploy(ROLLBACK, replaced("version")),
     ),
     "a task is left without a delay": Mutation(
         _replacing(NewerCode, "_new_wait_for", _without_delay),
@@ -186,7 +187,7 @@ MUTATIONS = {
         deploy(AT_ONCE, replaced("version"), Step("later")),
     ),
     "a wait is not widened": Mutation(
-        _returning(AddedSignals, "replace_with_earlier_signal"), deploy(AT_ONCE, _WIDENED)
+        _returning(AddedSignals, "rerecord_if_added_signal_arrived"), deploy(AT_ONCE, _WIDENED)
     ),
     "older code takes an added signal": Mutation(
         _returning(AddedSignals, "diverge_if_signal_not_awaited"),

@@ -66,7 +66,7 @@ _numbers = itertools.count()
 # ---------------------------------------------------------------- failures
 
 
-@_replacing(Performer, "_record_caught_failures")
+@_replacing(Performer, "_send_outbox_and_caught_failures")
 async def failures_are_not_recorded_before_a_step(_original, *_args):
     pass
 

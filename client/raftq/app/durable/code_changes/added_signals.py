@@ -132,7 +132,7 @@ class AddedSignals:
         elif len(signals) > 0:
             # The name changes with the signals, so later code finds the record by its signals. It
             # must not confuse this wait with a concurrent one for the same signal.
-            note.has_competing_wait = self._has_open_wait_for_any(signals)
+            note.had_earlier_wait_for_same_signal = self._has_open_wait_for_any(signals)
 
     def _has_open_wait_for_any(self, signals: set[str]) -> bool:
         """Return whether the task is already waiting for one of these signals."""
@@ -172,7 +172,7 @@ class AddedSignals:
                 f"step {record.name!r} has the timeout of another wait"
             )
 
-    async def replace_with_earlier_signal(
+    async def rerecord_if_added_signal_arrived(
         self, driver: StepDriver, signals: Sequence[str], record: StepRecord
     ) -> RecordedStep | None:
         """If a signal that this code has added to a wait has arrived, record the wait again.
@@ -224,7 +224,7 @@ def _is_timeout_of_second_wait(record: StepRecord) -> bool:
     After a deployment, the first wait could mistake that timeout for its own. A received signal
     cannot be mistaken, because the cluster always gives a signal to the first wait.
     """
-    return record.note.has_competing_wait and _is_timeout(record)
+    return record.note.had_earlier_wait_for_same_signal and _is_timeout(record)
 
 
 def _has_code_removed_signals(step: RecordedStep, signals: Sequence[str]) -> bool:

@@ -67,7 +67,7 @@ class MissingClasses:
         has_replayed_all_records = not self._cursor.uncalled_required
         if has_replayed_all_records:
             return None  # No substitute class has led the replay down another path.
-        if self._outbox.has_unrecorded_steps:
+        if self._outbox.has_run_steps_without_record:
             return None  # Steps have run without a record, so every further replay repeats them.
         if not self._is_task_about_to_die(error):
             return None

@@ -77,7 +77,7 @@ class NewerCode:
         self._outbox: Final = outbox
         self._recorder: Final = recorder
 
-    def stop_if_replay_failed(self, error: BaseException | None) -> None:
+    def try_branches_or_suspend_if_replay_failed(self, error: BaseException | None) -> None:
         """If the replay has failed, let the task try other branches or wait for newer code.
 
         If neither can help, the run is not stopped, and fails as usual.

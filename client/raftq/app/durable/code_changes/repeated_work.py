@@ -185,7 +185,7 @@ class RepeatedWorkGuard:
 def _older_records_after(operation: DurableOperation) -> list[StepRecord]:
     """Return the outcomes that older code recorded beyond the place of a new operation."""
     # The list dates from the operation's call, and a subtask may have called some records since.
-    return [record for record in operation.older_code_records_ahead if not record.is_called]
+    return [record for record in operation.older_records_ahead_at_call if not record.is_called]
 
 
 def _is_same_work(new: Note, old: Note) -> bool:

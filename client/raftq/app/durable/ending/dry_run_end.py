@@ -111,16 +111,16 @@ class DryRunEnd:
             subtask_ending_failures=self._escapes.recorded_failures_of_subtasks(),
             calls=calls,
         )
-        would_retry_begin_step = len(calls.names_about_to_begin) > 0
+        would_plain_retry_begin_a_step = len(calls.names_about_to_begin) > 0
         if not choice.positions_to_withdraw:
             reason = "no recorded failure has ended it"
-            self._reject_repair(reason, should_advise_retry=would_retry_begin_step)
+            self._reject_repair(reason, should_advise_retry=would_plain_retry_begin_a_step)
             return
         progress = RepairProgress(
             self._repair_request.progress.request,
             positions_to_hide=choice.positions_to_hide,
             positions_to_withdraw=choice.positions_to_withdraw,
-            would_retry_begin_step=would_retry_begin_step,
+            would_plain_retry_begin_a_step=would_plain_retry_begin_a_step,
             baseline_name_digests=calls.name_digests(),
         )
         self._repair_request.save_progress(progress)
@@ -154,7 +154,7 @@ class DryRunEnd:
             self._repair_request.withdraw_chosen_failures()
         else:
             self._reject_repair(
-                reason_to_reject, should_advise_retry=progress.would_retry_begin_step
+                reason_to_reject, should_advise_retry=progress.would_plain_retry_begin_a_step
             )
 
     def _reject_repair(self, reason: str, *, should_advise_retry: bool) -> None:

@@ -103,7 +103,7 @@ class Escapes:
         """Return a sentence about a failed step that no retry runs again, if there is one."""
         if name := verdict.first_step_name(Decision.END_TASK):
             return f"The task is not retried, because other steps followed the failure of {name!r}."
-        if name := verdict.first_step_name(Decision.RERUN_ONLY_HANDLER):
+        if name := verdict.first_step_name(Decision.RETRY_KEEPING_STEP_FAILED):
             return (
                 f"A retry repeats the handler of step {name!r}, but not the step. To end the task "
                 "at once, raise the handler's error `from` the step's."
@@ -162,7 +162,7 @@ def _is_started_top_level_durable_step(failure: StepFailure) -> bool:
     """Return whether a failure is that of a started step of an `@app.durable`, outside others."""
     if failure.note.is_nested_or_threaded:
         return False  # A replay may skip a call from inside another step, or from another thread.
-    return failure.note.is_strict_step and failure.operation.has_started
+    return failure.note.is_step_of_durable_task and failure.operation.has_started
 
 
 def name_of_escaped_wait(last_record: RecordedStep | None, error: BaseException) -> str | None:

@@ -54,7 +54,7 @@ class FinalStops:
         self._store_missing_class_name_if_any(error)
         # If the task is already waiting for a class, an earlier run has ruled out the alternatives.
         if not self._missing_classes.is_already_waiting_for_class:
-            self._newer_code.stop_if_replay_failed(error)
+            self._newer_code.try_branches_or_suspend_if_replay_failed(error)
         if self._state.stop is None:
             self._missing_classes.suspend_if_class_is_missing()
 

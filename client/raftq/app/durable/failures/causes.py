@@ -162,7 +162,7 @@ class CauseSearch:
         series = [cancellation]
         for previous in reversed(self._received[: self._received.index(cancellation)]):
             oldest = series[-1]
-            is_series_complete = oldest.operation.is_cancelled_by_timer
+            is_series_complete = oldest.operation.is_first_cancelled_by_timer
             is_consecutive = previous.stored.position == oldest.stored.position - 1
             if is_series_complete or not is_consecutive or not previous.is_cancellation:
                 break

@@ -29,13 +29,13 @@ class Decision(Enum):
     """The step runs again, because of `RetryLater`, or because another such step made it fail."""
     RERUN_STEP_WITH_WARNING = auto()
     """The step runs again, with a warning, although a lenient task has acted on its failure."""
-    RERUN_ONLY_HANDLER = auto()
+    RETRY_KEEPING_STEP_FAILED = auto()
     """The failure stays, and the retry repeats its handler, which raised an unrelated exception."""
     END_TASK = auto()
     """The failure stays, and the task is dead, because a retry would only raise it again."""
 
 
-_KEEPING_FAILURE: Final = (Decision.RERUN_ONLY_HANDLER, Decision.END_TASK)
+_KEEPING_FAILURE: Final = (Decision.RETRY_KEEPING_STEP_FAILED, Decision.END_TASK)
 """The decisions that leave the failure recorded. All others run the step again."""
 
 
@@ -142,7 +142,7 @@ def _decision_for(failure: StepFailure, raised: BaseException, *, is_strict: boo
         # An `@app.durable` keeps the step failed. DoNotRetry, `raise` or `raise … from error` gives
         # up. Any other exception, such as a network error in the refund, retries only the block.
         has_given_up = isinstance(raised, DoNotRetry) or _is_raised_from(raised, failure)
-        return Decision.END_TASK if has_given_up else Decision.RERUN_ONLY_HANDLER
+        return Decision.END_TASK if has_given_up else Decision.RETRY_KEEPING_STEP_FAILED
     # An `@app.task` runs the step again if it can, and warns that the refund has already happened.
     if failure.note.is_last_try or (is_from_except_block and isinstance(raised, DoNotRetry)):
         return Decision.END_TASK
@@ -207,4 +207,4 @@ def _with_resulting_failures(
 
 def _is_cancelled_because_of_other_operation(failure: StepFailure) -> bool:
     """Return whether an operation was cancelled because another one ended, and not by a timer."""
-    return failure.is_cancellation and not failure.operation.is_cancelled_by_timer
+    return failure.is_cancellation and not failure.operation.is_first_cancelled_by_timer

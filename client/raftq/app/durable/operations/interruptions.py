@@ -78,7 +78,7 @@ class Interruptions:
         could replace that step, and charge again.
         """
         attempt_error = self._attempt_error()
-        if not (attempt_error and operation.note.is_strict_step):
+        if not (attempt_error and operation.note.is_step_of_durable_task):
             return
         if operation.has_started and operation.new_record is None:  # A replayed step never starts.
             description = f"interrupted by {type(attempt_error).__qualname__}"

@@ -74,7 +74,7 @@ class Opener:
         if record is None:
             if self._records.from_older_code and not is_nested:
                 # `RepeatedWorkGuard` uses these records to detect a renamed or an inserted step.
-                operation.older_code_records_ahead = self._cursor.older_code_records_ahead()
+                operation.older_records_ahead_at_call = self._cursor.older_code_records_ahead()
             self._raise_if_step_limit_reached(name)
         elif record.is_completed:  # The record of a failure has no kind.
             self._raise_if_kind_differs(record.step, kinds)

@@ -76,7 +76,7 @@ class Performer:
         self._report_new_operation(operation)
         has_task_received_failures = operation.failure_count_at_call > 0
         if has_task_received_failures or self._recorder.has_unsent_records:
-            await self._record_caught_failures(driver, operation)
+            await self._send_outbox_and_caught_failures(driver, operation)
 
         self._calls.mark_started(operation)
         result = await _do_work_and_catch(operation, do_work)
@@ -142,7 +142,7 @@ class Performer:
             # A new top-level call ends the replay, so `emit` no longer repeats earlier items.
             self._feed.end_replay(self._calls.open_operations)
 
-    async def _record_caught_failures(
+    async def _send_outbox_and_caught_failures(
         self, driver: StepDriver, operation: DurableOperation
     ) -> None:
         """Before a new operation begins, record the failures that the task has caught.

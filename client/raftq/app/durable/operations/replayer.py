@@ -131,7 +131,7 @@ class RecordReplayer:
         """
         # A waiting task is replayed again and again. If this run has started a step that has no
         # record yet, each of those replays would repeat the step's effect.
-        is_too_late_to_wait = self._state.is_ending or self._outbox.has_unrecorded_steps
+        is_too_late_to_wait = self._state.is_ending or self._outbox.has_run_steps_without_record
         if not is_too_late_to_wait:
             self._state.missing_class_name = class_name
 

@@ -150,7 +150,7 @@ class Waits:
         """Check and update a wait's record before its replay, as the wait may have been changed."""
         self._added_signals.diverge_if_recorded_timeout_does_not_fit(item, record)
         # For example, "a" has woken the task, but the wait now accepts "b", which arrived first.
-        replacement = await self._added_signals.replace_with_earlier_signal(
+        replacement = await self._added_signals.rerecord_if_added_signal_arrived(
             driver, item.signals, record
         )
         if replacement is not None:

@@ -122,7 +122,7 @@ class Turns:
         self._stalls.on_return(operation)
         # This flag is read only if the operation was cancelled. While all coroutines are waiting,
         # none is reacting to an outcome, so only a timer or I/O can have cancelled the operation.
-        operation.is_cancelled_by_timer = (
+        operation.is_first_cancelled_by_timer = (
             self._are_all_coroutines_waiting and not ticket.is_cancelled_by_other_outcome
         )
         self.asyncio_waits.warn_if_step_ended_after_timeout(operation)

@@ -203,7 +203,7 @@ class RecordOutbox:
             self._unrecorded_steps.remove(name)
 
     @property
-    def has_unrecorded_steps(self) -> bool:
+    def has_run_steps_without_record(self) -> bool:
         """Whether a step has started of which the cluster has no record yet."""
         return bool(self._unrecorded_steps)
 

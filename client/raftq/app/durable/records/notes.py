@@ -49,7 +49,7 @@ class RepairProgress(Struct, array_like=True, gc=False):
     empty before the baseline dry run has finished, and after the repair was dropped."""
     positions_to_withdraw: list[int] = []
     """The positions of the hidden failures whose steps run again if the repair succeeds."""
-    would_retry_begin_step: bool = False
+    would_plain_retry_begin_a_step: bool = False
     """Whether an ordinary retry would begin a step, such as a refund that has not finished."""
     baseline_name_digests: list[int] = []
     """The digests of the names that the task calls if it receives all of its failures."""
@@ -109,7 +109,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     """The answers that `run.patched` had given when the operation was called."""
     declared_patches: dict[str, PatchStage] | None = field(default=None, name="P")
     """The patches that the code declared."""
-    has_competing_wait: bool = field(default=False, name="q")
+    had_earlier_wait_for_same_signal: bool = field(default=False, name="q")
     """Whether an earlier wait for one of the same signals was open."""
     skippable_at_step: str = field(default="", name="w")
     """For the marker of a patch, the operation at which code without that patch may pass it."""
@@ -160,7 +160,7 @@ class Note(Struct, omit_defaults=True, gc=False):
         return self.children is not None
 
     @property
-    def is_strict_step(self) -> bool:
+    def is_step_of_durable_task(self) -> bool:
         """Whether it belongs to a step of a strict task. Only those have a digest of a function."""
         return self.function_digest != 0
 

@@ -40,8 +40,9 @@ class DurableOperation(Struct, eq=False):
     """A description of the value that the wait expects."""
     asyncio_task: asyncio.Task[Any] | None = None
     """The asyncio task that awaits it, or None for a blocking call."""
-    is_cancelled_by_timer: bool = False
-    """If it was cancelled, whether a timer or I/O did that, rather than another outcome."""
+    is_first_cancelled_by_timer: bool = False
+    """Whether a timer or I/O cancelled it, and not another outcome. If a timeout cancels several
+    operations, only the first of them to end has this flag."""
     is_running: bool = False
     """Whether it is a step or a spawn that has started."""
     has_timeout: bool = False
@@ -50,7 +51,7 @@ class DurableOperation(Struct, eq=False):
     """When a new operation ran, by `time.monotonic`. Each is 0 until it is known."""
     follow_ups: list[tuple[str, NewTask]] = []
     """The tasks to enqueue when it is recorded."""
-    older_code_records_ahead: Sequence[StepRecord] = ()
+    older_records_ahead_at_call: Sequence[StepRecord] = ()
     """For a new operation, the records of older code that lay ahead when it was called."""
     sent_signals: dict[object, int] = {}
     """Counts the signals that this call of its function has sent, for their idempotency keys."""
