@@ -43,7 +43,7 @@ class EntrySlice(NamedTuple):
     entries: list[BufferedEntry]
 
 
-class PendingBatch(NamedTuple):
+class UnsentFeedBatch(NamedTuple):
     """A batch to send, and the offset that the cluster's reply will confirm."""
 
     batch: FeedBatch
@@ -64,7 +64,7 @@ class FeedBuffer:
         self.confirmed_offset = offset
         """The offset up to which the cluster has the entries."""
         self.entries: Final[list[BufferedEntry]] = []
-        """The entries after `confirmed`. Hold `lock` to append one."""
+        """The entries after `confirmed_offset`. Hold `lock` to append one."""
         self.size_bytes = 0
         self.error: RaftqError | None = None
         """Why no more entries can be written, such as the loss of the lease."""
@@ -106,7 +106,7 @@ class FeedBuffer:
             self.entries.extend(new_entries)
             self.size_bytes += sum(map(_get_size_bytes, new_entries))
 
-    def next_batch(self) -> PendingBatch | None:
+    def next_batch(self) -> UnsentFeedBatch | None:
         """Return the oldest entries that fit into one batch, or None if the buffer is empty."""
         with self.lock:
             preceding_offset = self.confirmed_offset
@@ -116,7 +116,7 @@ class FeedBuffer:
         while len(packed := _pack(entries)) > limits.FEED_BATCH_BYTES_MAX:
             del entries[len(entries) // 2 :]  # The second half waits for a later batch.
         batch = FeedBatch(self.token, preceding_offset, packed, _merge_first_offsets(entries))
-        return PendingBatch(batch, last_offset=preceding_offset + len(entries))
+        return UnsentFeedBatch(batch, last_offset=preceding_offset + len(entries))
 
     def confirm(self, offset: int) -> None:
         """Drop the entries up to and including an offset, because the cluster has them."""

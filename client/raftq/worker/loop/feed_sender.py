@@ -124,8 +124,8 @@ class _GroupSender:
                 buffer.drop_all_with_error(LeaseLost("the lease has ended"))
             if buffer.error is not None:
                 self._feeds.pop(buffer.token, None)
-            elif buffer.entries and (batch := buffer.next_batch()) is not None:
-                batches.append((feed, *batch))
+            elif buffer.entries and (unsent := buffer.next_batch()) is not None:
+                batches.append((feed, unsent.batch, unsent.last_offset))
         return batches
 
     async def _send(self, batches: Sequence[_Sending]) -> None:

@@ -50,7 +50,7 @@ def with_former_modules(
 
 def _short_names_by_full_name(jobs: JobEncodings) -> dict[str, str]:
     """Return the two names of each task in a spawn's jobs, such as {"mail.ship": "ship"}."""
-    # Both encodings list the same tasks in the same order, but only the first has the modules.
+    # Both encodings list the same tasks in the same order, but only one has their modules.
     names_with_modules = spawn_digests.task_names(chain(*jobs.without_task_defaults))
     short_names = spawn_digests.task_names(chain(*jobs.with_task_defaults))
     return dict(zip(names_with_modules, short_names, strict=True))

@@ -176,7 +176,7 @@ def _reason_to_free_slot(error: RaftqError) -> _ReasonToFreeSlot | None:
 
 
 def _has_several_raft_groups() -> bool:
-    return not shared_views.is_empty()  # A view is stored only for a cluster with extra groups.
+    return not shared_views.is_empty()  # Only a cluster that has had extra groups has a view.
 
 
 def run_blocking(work: Coroutine[Any, Any, T]) -> T:

@@ -40,7 +40,8 @@ def record_of(error: BaseException, *, only_class: bool = False) -> bytes:
 
     Args:
         only_class: Use the lowest level of detail at once. That level keeps the classes of the
-            exception and its causes, and small attributes such as `errno = 2`, but no text.
+            exception and its causes, and small attributes such as `errno = 2`. The only text that
+            it keeps is the short message of an exception group.
     """
     detail_levels = (_ONLY_CLASS,) if only_class else _DETAIL_LEVELS
     for detail in detail_levels:

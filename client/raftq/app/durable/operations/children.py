@@ -157,7 +157,7 @@ class Children:
         candidate_ids = [cause_id] if cause_id else [task_id.bytes for task_id in job._flow_ids]
         for candidate_id in candidate_ids:
             task = self._outcomes.get(candidate_id)
-            if task is not None and task.state in (TaskState.DEAD, TaskState.EXPIRED):
+            if task and task.state and task.state in (TaskState.DEAD, TaskState.EXPIRED):
                 # An outcome does not include its task's queue.
                 return Cause(id=task.id, queue="", state=task.state, error=task.error)
         return None

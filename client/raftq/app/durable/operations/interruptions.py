@@ -134,8 +134,8 @@ def _contains_suspension(error: BaseException) -> bool:
 def _has_taken_signal(operation: DurableOperation) -> bool:
     """Return whether an operation is a wait that has taken a signal in this run."""
     is_wait = operation.wait is not None
-    # A wait gets a record during a run only by taking a signal that has already arrived. Every
-    # other end of a wait is recorded while the task is suspended.
+    # A wait returns within its run only by taking a signal that has already arrived. Any other end
+    # of a wait reaches the task in a later run.
     return is_wait and operation.new_record is not None
 
 

@@ -106,7 +106,7 @@ class RecordReplayer:
     def _raise_for_unreplayable_failure(self, record: StepRecord, reason: str) -> NoReturn:
         """End the run, because a recorded failure cannot be raised as it was the first time.
 
-        An `@app.durable` dies. Any other task performs the failed step again in its next run.
+        An `@app.durable` diverges. Any other task performs the failed step again in its next run.
         """
         self._state.raise_if_stopped()
         if self._attempt.is_strict:

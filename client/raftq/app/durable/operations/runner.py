@@ -75,8 +75,11 @@ class OperationRunner:
             before_return: Only for a wait. Adapts its record to changed code, before the replay.
 
         Returns:
-            The operation's record, or the exception with which the operation has failed. Only an
-            interruption, such as a cancellation or a suspension, is raised.
+            The operation's record, or the exception with which the operation has failed.
+
+        Raises:
+            InvalidStep: The call is invalid, exceeds a limit, or diverges from the records.
+            BaseException: An interruption, such as a cancellation or a suspension.
         """
         operation = self._opener.open(driver, name, kinds, note)
         outcome: Outcome | None = None

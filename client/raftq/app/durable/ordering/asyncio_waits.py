@@ -54,7 +54,8 @@ class AsyncioWaits:
 
         The timeout is not recorded, and a replayed step takes no time. In a replay, `asyncio.wait`
         would therefore return the finished step instead of timing out. The step is only assumed to
-        be one that `asyncio.wait` was waiting for.
+        be one that `asyncio.wait` was waiting for. Nothing is logged if the task has since called
+        an operation, or has waited with a timeout again.
         """
         has_recorded_value_in_this_run = ended.new_record is not None
         if self._has_timed_out_since_last_operation and has_recorded_value_in_this_run:

@@ -80,7 +80,7 @@ class Turns:
 
         self._are_all_coroutines_waiting = False
         """Whether the last check found all of the run's coroutines waiting, and no operation has
-        been called or has ended since."""
+        been called or has been given its outcome since."""
         self._is_stalled = False
         """Whether the replay is holding the next outcome back; see `stalls.py`."""
         self._loop_iteration_count = 0

@@ -314,7 +314,7 @@ class StepRecorder:
             escaped_wait: The wait whose error has ended the attempt. A manual retry restarts it.
 
         Returns:
-            Whether the caller must check the run's state again, because a request was awaited.
+            Whether the caller must check the run's state again, as a request may have been awaited.
         """
         has_markers = bool(self._outbox.markers)
         if has_markers:

@@ -1,9 +1,10 @@
 """An operator's pending request for a repair, and how far its two dry runs have got.
 
 The request is a signal that stays unread. Its progress is stored in the note of the task's first
-recorded failure, because a failure is the only kind of record that can be replaced.
+failure that a replay raises, because a failure is the only kind of record that can be replaced.
 """
 
+from functools import cached_property
 from typing import Final
 
 from msgspec import structs
@@ -56,7 +57,7 @@ async def _read_unexpired_request(
 def _load_progress(stored: StepList) -> RepairProgress | None:
     """Return the progress that a dry run of a repair has saved, if any has.
 
-    It is in the note of the task's first failure, because only a failure's record can be replaced.
+    It is in the note of the first replayed failure, because only a failure can be replaced.
     """
     first_failure = _first_replayed_failure(stored)
     return None if first_failure is None else notes.decode(first_failure.note).repair
@@ -85,7 +86,11 @@ class RepairRequest:
         self._stored: Final = stored
         self._outbox: Final = outbox
         self._hidden_positions: Final = set(progress.positions_to_hide)
-        self._last_position_before_repair: Final = LoadedRecords(stored, version).last_position
+        self._version: Final = version
+
+    @cached_property
+    def _last_position_before_repair(self) -> int:
+        return LoadedRecords(self._stored, self._version).last_position
 
     def hidden_failures(self) -> list[FailedStep]:
         """Return the failures that this dry run replays as if their steps were still running."""
@@ -132,7 +137,7 @@ class RepairRequest:
         self.save_progress(RepairProgress(self.progress.request))
 
     def save_progress(self, progress: RepairProgress) -> None:
-        """Queue the progress for the next run, in the note of the first recorded failure."""
+        """Queue the progress for the next run, in the note of the first replayed failure."""
         first_failure = _first_replayed_failure(self._stored)
         assert first_failure is not None  # Otherwise no repair would be pending.
         note = structs.replace(notes.decode(first_failure.note), repair=progress)

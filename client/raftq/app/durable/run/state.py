@@ -94,7 +94,7 @@ class RunState:
     # ------------------------------------------------------------ checks
 
     def raise_if_stopped(self) -> None:
-        """Raise `Suspended` if the task may not call another operation in this run."""
+        """Raise `Suspended` if the run has a stop or a fatal error, or the worker is ending it."""
         if (stop := self.stop) is not None:
             self.stop_and_raise(stop)
         if (suspension := self._suspension_on_next_call) is not None:

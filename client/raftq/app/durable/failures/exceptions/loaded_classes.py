@@ -33,7 +33,7 @@ class ClassName(Struct, frozen=True, array_like=True):
 
     @property
     def is_from_class_statement(self) -> bool:
-        """Whether a `class` statement has defined it, and not a call such as `type(name, …)`."""
+        """Whether it is a module attribute, or a `class` statement in a function defined it."""
         # Only the statement adds "<locals>" to the name of a class that a function creates.
         return "<locals>" in self.qualname or self.is_global
 
@@ -54,7 +54,7 @@ def name_of(kind: type) -> ClassName:
 
 
 def find_class(name: ClassName) -> type | None:
-    """Return the loaded class with a recorded name, or the newest one if there are several."""
+    """Return the loaded class with a recorded name, or the preferred one of several."""
     return next(iter(find_classes(name)), None)
 
 

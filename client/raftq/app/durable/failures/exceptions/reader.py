@@ -446,7 +446,7 @@ def _allocate(kind: type, content: Any) -> object:
     if isinstance(content, dict):
         for key, item in cast("dict[object, object]", content).items():
             base.__setitem__(instance, key, item)
-    elif base in {list, set}:
+    elif base.__name__ in ("list", "set"):
         base.__init__(instance, content)
     return instance
 

@@ -24,7 +24,7 @@ _OPERATORS: Final = (
 
 
 class NotStorable(Exception):
-    """A value cannot be recorded."""
+    """A value cannot be recorded, or raftq has used a value that a record lacks."""
 
 
 class CannotRebuild(Exception):
