@@ -45,9 +45,7 @@ class ReplayCursor:
     def reset_to_loaded_records(self) -> None:
         """Start over with the records that are now loaded, as if the task had made no call yet."""
         by_name, outcomes = self._records.by_name, self._records.outcomes
-        # No recorded call has been repeated yet.
         self.uncalled_required = {record: None for record in outcomes if record.is_required}
-        # No recorded outcome has been returned to the task yet.
         self._unreceived_by_name = {name: deque(records) for name, records in by_name.items()}
         self._last_received_position_by_version = {}
         self._furthest_received_required = None
@@ -72,9 +70,9 @@ class ReplayCursor:
         return CallRecords(None, failed_tries)
 
     def mark_name_reached(self, name: str) -> None:
-        """Mark the records as called that precede a step's outcome, so that none looks skipped.
+        """Mark a step's unfinished starts, and the patch markers directly before it, as called.
 
-        Those are its unfinished starts in earlier runs, and the patches directly before it.
+        They are not outcomes of the step, and would otherwise look skipped.
         """
         self._mark_unfinished_starts_called(name)
         self._mark_patches_before_step_called(name)
@@ -122,7 +120,7 @@ class ReplayCursor:
             self._last_received_position_by_version[note.version] = position
 
     def advance_and_find_later_returned(self, record: StepRecord) -> StepRecord | None:
-        """Advance to a replayed record, and return a later record that was received before it.
+        """Advance to a replayed record, and return the record that has overtaken it in this run.
 
         For example, "a" originally returned before "b", but this run has already received "b". For
         the record of "a", the result is the record of "b". It is None if the order is unchanged.
@@ -208,7 +206,7 @@ class ReplayCursor:
         return self._not_yet_reached(self._records.unfinished_steps)
 
     def _not_yet_reached(self, records: list[StepRecord]) -> list[StepRecord]:
-        """Return the records that this run has neither called, nor passed with a later outcome."""
+        """Return the uncalled records that lie after every outcome that this run has received."""
         last_received_position = self._last_received_position
         return [
             record
@@ -232,7 +230,7 @@ class ReplayCursor:
     def _has_skippable_outcome_ahead(self, *, has_open_operations: bool) -> bool:
         """Return whether a record that a replay may skip, such as a nested step's, lies ahead."""
         if has_open_operations:
-            return False  # The record may come from inside that operation, and not from after it.
+            return False  # The record may be nested in an open operation, rather than follow it.
         return bool(self._not_yet_reached(self._records.outcomes))
 
     def due_records(self, *, is_from_subtask: bool) -> Iterator[StepRecord]:
@@ -271,7 +269,8 @@ class ReplayCursor:
             if not records:
                 continue
             next_record = records[0]
-            # An optional record may never be called, as in an `except` block that is now skipped.
+            # An optional record may belong to code that no longer runs, such as a skipped `except`
+            # block, so another wait must not take it.
             if next_record.is_completed and not next_record.is_optional:
                 yield next_record.step
 

@@ -35,7 +35,7 @@ class LoadedRecords:
     override_position: int
     """The position of the last operator override, or -1. No earlier record must match its call."""
     replay_version: int
-    """The version with which this run replays. It is 0 unless the task is strict."""
+    """The `version=` with which this run replays. It is 0 unless the task is strict."""
 
     # Its operations.
     by_name: dict[str, list[StepRecord]]
@@ -53,7 +53,7 @@ class LoadedRecords:
 
     # The changes of its code.
     patch_markers: dict[str, StepRecord]
-    """By patch, the record that `run.patched` returned True."""
+    """By patch, the record which shows that `run.patched` returned True."""
     patch_trial: StepRecord | None
     """The record with the answers of `run.patched` to try after a failed replay, if any."""
     required_patches: dict[str, PatchStage]
@@ -295,8 +295,8 @@ def _has_pending_cancel(stored: StepList) -> bool:
 def _last_used_position(records: Iterable[StepRecord]) -> int:
     """Return the highest position in use, after which this run numbers its new records.
 
-    The withdrawal of a failure can take a position without adding a record. That position is stored
-    as the failure's `last_dependent_position`.
+    Withdrawing a failure, so that its step runs again, can take a position without adding a record.
+    That position is stored as the failure's `last_dependent_position`.
     """
     return max(
         [max(record.position, record.note.last_dependent_position) for record in records], default=0

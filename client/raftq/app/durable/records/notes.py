@@ -24,7 +24,7 @@ class MalformedSignalState(Enum):
 
 
 class CancellationMoment(NamedTuple):
-    """When the task cancelled an operation. Operations that it cancelled together have the same."""
+    """When the task cancelled an operation. Operations cancelled together share one moment."""
 
     last_received_position: int
     """The highest position that the task had received by then, other than cancellations."""
@@ -46,9 +46,9 @@ class RepairProgress(Struct, array_like=True, gc=False):
     """The value of the operator's signal, which identifies the request."""
     positions_to_hide: list[int] = []
     """The positions of the failures that the second dry run replays as running steps. It is
-    empty before the baseline dry run has finished, and after the repair was dropped."""
+    empty before the first dry run has finished, and after the repair was dropped."""
     positions_to_withdraw: list[int] = []
-    """The positions of the hidden failures whose steps run again if the repair succeeds."""
+    """The positions of those failures whose steps run again if the repair succeeds."""
     would_plain_retry_begin_a_step: bool = False
     """Whether an ordinary retry would begin a step, such as a refund that has not finished."""
     baseline_name_digests: list[int] = []
@@ -56,7 +56,7 @@ class RepairProgress(Struct, array_like=True, gc=False):
 
     @property
     def has_chosen_failures(self) -> bool:
-        """Whether the baseline dry run has chosen the failures to repair."""
+        """Whether the first dry run has chosen the failures to repair."""
         return len(self.positions_to_hide) > 0
 
 
@@ -91,7 +91,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     woken_at_run_ms: int = field(default=0, name="t")
     """If a timer or I/O outside of steps preceded the call, how long the run had lasted by then."""
     other_open_call: DelayedCall | None = field(default=None, name="h")
-    """The latest delayed call that preceded this outcome, and had no outcome of its own yet."""
+    """The latest call after a timer or I/O that was still open when this operation ended."""
     call_number: int = field(default=0, name="n")
     """The number of the call among the task's operations, which relates it to the feed. It is 0
     inside another step, and if the call preceded that of an earlier record."""
@@ -102,9 +102,9 @@ class Note(Struct, omit_defaults=True, gc=False):
     original_name: str = field(default="", name="o")
     """The step's first name, from which its idempotency key is derived."""
     signals: list[str] | None = field(default=None, name="s")
-    """The signals of a wait that can have any, unless its name lists them."""
+    """The signals that a wait accepts, if its name does not list them as "signal:a|b" does."""
     is_inserted: bool = field(default=False, name="d")
-    """Whether older code had already passed the point at which it began."""
+    """Whether newer code added the operation at a point that older code had already passed."""
     patches: dict[str, bool] | None = field(default=None, name="i")
     """The answers that `run.patched` had given when the operation was called."""
     declared_patches: dict[str, PatchStage] | None = field(default=None, name="P")
@@ -112,7 +112,7 @@ class Note(Struct, omit_defaults=True, gc=False):
     had_earlier_wait_for_same_signal: bool = field(default=False, name="q")
     """Whether an earlier wait for one of the same signals was open."""
     skippable_at_step: str = field(default="", name="w")
-    """For the marker of a patch, the operation at which code without that patch may pass it."""
+    """For a patch marker, the operation whose call lets a replay omit `run.patched`."""
     is_operator_override: bool = field(default=False, name="z")
     """Whether an operator has added the record, to let older code continue the task."""
 
@@ -139,7 +139,7 @@ class Note(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_patch_marker(self) -> bool:
-        """Whether it belongs to the record that `run.patched` has returned True.
+        """Whether this is the note of a patch marker, which shows that `run.patched` returned True.
 
         Every patch marker names the step at which a replay may skip it, and no other record does.
         """

@@ -25,7 +25,7 @@ class RecordKind(Enum):
     OPERATOR_OVERRIDE = auto()
     """An operator let older code continue the task, so no earlier record is checked any more."""
 
-    # It stores these as failures with `is_replayed`, so a call of their name gets them.
+    # It stores these as failures with `is_replayed`, so a replay of their call uses them.
     FAILURE = auto()
     """The operation raised an exception, which every replay raises again."""
     CANCELLATION = auto()

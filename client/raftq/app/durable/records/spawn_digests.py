@@ -40,7 +40,7 @@ class TaskName(NamedTuple):
 
 
 class JobEncodings(NamedTuple):
-    """The jobs of one spawn, encoded in two ways. Both lists have the same jobs in one order."""
+    """The jobs of one spawn, encoded in two ways. Both lists have them in the same order."""
 
     with_task_defaults: Sequence[EncodedJob]
     """With what `@app.task(…)` adds, such as a queue, and with short task names, such as "ship"."""
@@ -252,9 +252,10 @@ def match_jobs_partially(jobs: JobEncodings, recorded: RecordedJobs) -> dict[int
 
 
 def _match_by_comparisons(*comparisons: _Comparison) -> dict[int, int]:
-    """Map each job's index in this run to the index of the recorded job that it matches, if any.
+    """Map each job's index in this run to the index of the recorded job that it matches.
 
-    The comparisons are applied in order, each only to the jobs that have no match yet.
+    The comparisons are applied in order, each only to the jobs that have no match yet. A job that
+    none of them matches is omitted.
     """
     matches: dict[int, int] = {}
     for comparison in comparisons:
@@ -318,7 +319,7 @@ def with_recorded_names(
 def _find_matching_renaming(
     job: EncodedJob, renamings: Sequence[Mapping[str, str]], recorded_digests: set[bytes]
 ) -> Mapping[str, str] | None:
-    """Return the first renaming of tasks under which a job matches a recorded job, if any.
+    """Return the first renaming of tasks under which a job matches a recorded job, or None.
 
     Args:
         job: The encoded calls of one task, or of all tasks in a workflow.

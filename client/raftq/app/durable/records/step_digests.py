@@ -36,7 +36,7 @@ _FORMER_RAFTQ_MODULES: Final = {
     "raftq.app.context.context": "raftq.app.context",
     "raftq.app.context.step_options": "raftq.app.durable.steps",
 }
-"""A step can use functions of raftq, which stored digests have under their earlier modules."""
+"""Maps modules of raftq to their former names, which stored digests of its functions contain."""
 
 
 def digest(data: bytes) -> bytes:
@@ -91,7 +91,8 @@ def of_function(function: Any, args: Sequence[object], kwargs: Mapping[str, obje
         function = inspect.unwrap(function)
     inner_function, partial_arguments = _unwrap_partials(function)
     arguments = [*args, *map(kwargs.get, sorted(kwargs))]
-    # A step has a separate digest of its scalar arguments, unless it is in an `except` block.
+    # `of_arguments` covers the scalar arguments, so this digest needs only the dicts, tuples and
+    # functions. In an `except` block `of_arguments` covers nothing, so the scalars are kept here.
     are_scalars_digested_separately = sys.exception() is None
     if are_scalars_digested_separately:
         arguments = [value for value in arguments if type(value) in _DICT_TUPLE_AND_FUNCTION_TYPES]
@@ -106,7 +107,7 @@ class _UnwrappedPartial(NamedTuple):
 
 
 def _unwrap_partials(function: Any) -> _UnwrappedPartial:
-    """Separate a function from the arguments that `functools.partial` has bound to it, if any."""
+    """Separate a function from the arguments that `functools.partial` has bound to it."""
     arguments: list[object] = []
     while isinstance(function, partial):
         wrapper = cast(Any, function)
@@ -122,7 +123,7 @@ def _defaults_and_captured_values(function: object) -> list[object]:
     is_lambda_or_local = "<" in function.__qualname__  # It has "<lambda>" or "<locals>".
     if not is_lambda_or_local:
         return []
-    # Captured dicts are left out, because steps often change them and a replay does not.
+    # Captured dicts are left out, because steps often change them, and a replay skips those steps.
     captured = [value for value in captured_values(function) if type(value) is not dict]
     return [*(function.__defaults__ or ()), *captured]
 
@@ -161,5 +162,4 @@ def _name_of(function: Any) -> str:
     if type(function) is FunctionType and function.__name__ == "<lambda>":
         name = ascii(names_and_strings(function))
     module = f"{getattr(function, '__module__', '')}"
-    # Some of raftq's own functions have moved. Stored digests have their former modules.
     return f"{_FORMER_RAFTQ_MODULES.get(module, module)}.{name}"

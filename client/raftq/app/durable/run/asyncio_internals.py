@@ -45,7 +45,7 @@ def done_callbacks(task: Any) -> list[tuple[Any, Context]]:
 
 
 def peek_exception(task: Any) -> BaseException | None:
-    """Return an asyncio task's exception, and keep the warning that nothing has retrieved it."""
+    """Return an asyncio task's exception, without silencing its "never retrieved" warning."""
     return cast("BaseException | None", task._exception)
 
 

@@ -69,7 +69,7 @@ class DurableAttempt:
         self.context: Running | None = None
         """Receives the notices of lost data from any thread, until the attempt has ended."""
         self.deployment_observer: Callable[[DurableOperation], None] | None = None
-        """In a deployment check, is called before an operation begins or returns its record."""
+        """A callback of `raftq replay`, which is called before an operation begins or replays."""
         self.task_id: Final = UUID(bytes=run.task_id)
         self.token: Final = run.token
         """The fencing token of the lease."""
@@ -103,7 +103,7 @@ class DurableAttempt:
         """
         if (deadline := self.control.deadline) is not None:
             limit_seconds = deadline - self._time_limit_started_at
-            seconds_from_now = math.ceil(10 * limit_seconds) / 10  # Errors show it, so round it.
+            seconds_from_now = math.ceil(10 * limit_seconds) / 10  # Rounded for error messages.
             self.control.extend(seconds_from_now)
         self._time_limit_started_at = time.monotonic()
 
@@ -183,8 +183,8 @@ class DurableAttempt:
         """Return a valid name, or raise InvalidStep. Secrets are masked only in a step's name.
 
         A step's name is often built from arguments, as in f"login-{password}", and is stored. A
-        signal or a patch keeps its name, which must equal the one that its sender or `patches=[…]`
-        uses.
+        signal's name must equal its sender's, and a patch's name must equal the one in
+        `patches=[…]`, so neither is masked.
 
         Args:
             what: What the name belongs to: "step", "signal" or "patch".

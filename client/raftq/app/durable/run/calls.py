@@ -25,7 +25,7 @@ class Calls:
     def __init__(self, attempt: DurableAttempt) -> None:
         self._attempt: Final = attempt
         self._owner_by_name: Final[dict[str, object]] = {}
-        """The names that are in use. The value is the operation for as long as that is open."""
+        """The names that are in use. The value is the operation while it is open."""
         self._last_number_by_stem: Final[dict[str, int]] = {}
         """For generated names such as "signal:a#2", the number that was used last."""
         self._open_sql_steps: Final[dict[DurableOperation, int]] = {}
@@ -37,7 +37,8 @@ class Calls:
         self.open_operations: Final[dict[DurableOperation, None]] = {}
         """The operations that were called and have not returned, in the order of their calls."""
         self.last_returned_record: RecordedStep | None = None
-        """The step that the task received last, unless another operation has started since."""
+        """The step that the task received last, unless another operation has started since. If it
+        is a wait, its timeout or its malformed signal may be why the attempt fails."""
         self.waits: Final[dict[str, tuple[WaitItem, Any]]] = {}
         """By name, the waits and the types of their signals, for the deployment check."""
 

@@ -86,8 +86,8 @@ class DurableOperation(Struct, eq=False):
 Outcome: TypeAlias = RecordedStep | BaseException
 """How an operation has ended: with a recorded step, or with the exception to raise in the task."""
 Perform: TypeAlias = Callable[[DurableOperation], Awaitable[Outcome]]
-"""Carries out a new operation. It returns the exception of a step's function, and raises the errors
-of raftq's own."""
+"""Carries out a new operation. It returns the exception of a step's function, but raises
+raftq's own errors."""
 SettleTransaction: TypeAlias = Callable[[DurableOperation], Awaitable[None]]
 
 running_step: Final[ContextVar[DurableOperation | None]] = ContextVar("raftq_step", default=None)

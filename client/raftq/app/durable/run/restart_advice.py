@@ -24,10 +24,7 @@ class RestartAdvice:
         self._record_list.failures[:] = recorded.failures
 
     def remember_completed_step(self, step: RecordedStep) -> None:
-        """Remember a step that this run has completed, so that an error's advice can list it.
-
-        The advice names the steps that `raftq task retry --from-step` would repeat.
-        """
+        """Remember a step that this run has completed, so that an error's advice can list it."""
         # The advice needs neither the time nor the value, which may be large.
         summary = RecordedStep(step.name, step.kind, at_ms=0, position=step.position)
         self._record_list.steps.append(summary)

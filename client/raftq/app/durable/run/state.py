@@ -43,7 +43,7 @@ class RunState:
         self._attempt: Final = attempt
         self._restart_advice: Final = restart_advice
         self._suspension_on_next_call: Stop | None = None
-        """The suspension that a wait is trying to avoid; see `suspend_on_error_or_new_call`."""
+        """The suspension that a wait has put off; see `suspend_on_error_or_new_call`."""
 
         # How the run ends.
         self.stop: Stop | None = None
@@ -51,7 +51,7 @@ class RunState:
         self.fatal_error: Exception | None = None
         """The error that ends a strict task, even if the task catches it."""
         self.has_function_ended = False
-        """Whether the task's function has ended. Only code that outlives it can still call."""
+        """Whether the task's function has ended. Code that outlives it may still make calls."""
         self.has_function_raised = False
         """Whether the function has ended with an exception."""
         self.is_waiting_for_other_code = False
@@ -67,7 +67,7 @@ class RunState:
         self.needed_code_description = ""
         """The declaration of a patch that the task needs and this code lacks."""
         self.unknown_signal: str | None = None
-        """A signal that has ended a wait for which this code does not list it."""
+        """A signal that ended a recorded wait, and that this code's wait does not accept."""
 
         # What has happened to the task's code.
         self.has_cancel_request = False
@@ -170,8 +170,8 @@ class RunState:
         """Stop the run and requeue the task if the cluster's nodes are too old for a feature.
 
         Args:
-            version: The entry version that introduced the feature, such as `Since.FEEDS`.
-            feature: Its name in the error message, such as "emit".
+            version: The version of the log's format that added the feature, such as `Since.FEEDS`.
+            feature: The feature's name in the error message, such as "emit".
         """
         if self._attempt.known_entry_version >= version:
             return

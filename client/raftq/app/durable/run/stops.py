@@ -22,7 +22,7 @@ class Stop:
     is_abandoned: bool = False
     """Whether the run must record no more outcomes, for example because it has lost its lease."""
     error: Exception | None = None
-    """The error with which the attempt fails instead. The task's handlers never receive it."""
+    """If set, the attempt fails with this error, which the task's handlers never receive."""
 
 
 def stop_for_upgrade(error: BaseException) -> Stop | None:

@@ -82,7 +82,7 @@ class UnrecordedSteps:
             taken_position: A position that another record now has.
         """
         if not self._is_in_child_process:
-            return  # In its own process, the worker assigns the positions only when it stops.
+            return  # Without a child process, the worker assigns the positions only when it stops.
         with self._send_lock:
             self._last_taken_position = max(self._last_taken_position, taken_position)
             if self._steps_by_name:
