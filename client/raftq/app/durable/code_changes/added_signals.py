@@ -88,12 +88,12 @@ class AddedSignals:
                 return
             if _is_generated_name(record.name):
                 if self._has_older_code_recorded_first(name, record):
-                    return  # An exact match comes first here too, although it is not expected.
+                    return  # That exact match wins too. Older code's records are never due.
                 if record.is_completed and not _is_timeout_of_second_wait(record):
                     yield record
 
     def _has_older_code_recorded_first(self, name: str, other_record: StepRecord) -> bool:
-        """Return whether `name` is still to be replayed, and older code recorded it earlier.
+        """Return whether older code recorded `name` before `other_record`, and it is unreplayed.
 
         For example, version 1 recorded the `name` "signal:a", and then version 2 recorded the
         `other_record` "signal:a|b".
@@ -106,8 +106,8 @@ class AddedSignals:
     def find_substitute_or_diverge(self, signals: Sequence[str]) -> str | None:
         """For a wait without a record, return the name of the oldest unused record that fits it.
 
-        Suppose that other code has recorded "signal:a|b", and this code waits only for "a". If that
-        wait received "a" or timed out, this one uses its record. After "b", the replay diverges.
+        Suppose that other code has recorded "signal:a|b", and this code waits only for "a". The
+        record fits if it holds "a" or a timeout. If it holds "b", the replay diverges.
         """
         for result in self._unused_results_oldest_first():
             if _could_be_record_of_wait_for(result, signals):
@@ -151,7 +151,7 @@ class AddedSignals:
         if step.signal in signals:
             return
         if self._attempt.is_strict and self._records.must_match(step):
-            # With this, the end of the run can requeue the task for newer code with that signal.
+            # `NewerCode` reads this, and suspends the task for code that accepts the signal.
             self._state.unknown_signal = step.signal
             self._state.raise_or_warn_divergence(
                 f"step {step.name!r} has received the other signal {step.signal!r}"
@@ -219,7 +219,7 @@ def _is_timeout(record: StepRecord) -> bool:
 
 
 def _is_timeout_of_second_wait(record: StepRecord) -> bool:
-    """Return whether a wait has timed out that began while another was open for the same signal.
+    """Return whether a record is the timeout of the second of two concurrent waits for a signal.
 
     After a deployment, the first wait could mistake that timeout for its own. A received signal
     cannot be mistaken, because the cluster always gives a signal to the first wait.
@@ -254,7 +254,7 @@ def _could_be_record_of_wait_for(step: RecordedStep, signals: Sequence[str]) -> 
     cannot replay the timeout of "signal:c", which is an unrelated wait.
     """
     if not _is_generated_name(step.name):
-        return False  # It is not the record of an unnamed signal wait.
+        return False
     if step.kind is StepKind.TIMEOUT:
         shared_signals = _signals_in_name(step.name).intersection(signals)
         return len(shared_signals) > 0
@@ -272,7 +272,7 @@ def _added_signals(record: StepRecord, signals: Sequence[str]) -> list[str]:
     """Return the signals that a wait has gained since it was recorded, if it has lost none."""
     recorded_signals = _recorded_signals(record)
     if recorded_signals is None:
-        return []  # An older release did not record the signals, so there is nothing to compare.
+        return []
     has_lost_signals = not recorded_signals.issubset(signals)
     return [] if has_lost_signals else sorted(set(signals) - recorded_signals)
 

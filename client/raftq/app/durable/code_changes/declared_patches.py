@@ -1,9 +1,9 @@
 """The patches of a task that declares them. See docs/decisions/replays.md.
 
-Each record has the stages that its code declared, and the answers that preceded it. Those decide,
-before the function is called, whether this code has the branches that the task has taken:
+Each record lists the patches that its code declared, and the earlier results of `run.patched`. They
+show, before the function is called, whether this code has the branches that the task has taken:
 
-- A task on the new branch needs code that declares the patch, unless that was dropped.
+- A task on the new branch needs code that declares the patch, unless the patch was dropped.
 - A task that is or may be on the old branch does not continue on code that has retired the patch.
 """
 
@@ -24,8 +24,9 @@ from raftq.app.tasks.patch_stages import PatchStage, PatchStages
 from raftq.client.arguments.error_messages import did_you_mean
 
 _NAME_OF_NO_STEP: Final = "\0"
+"""A replay may skip a marker by calling the step that it names, so this makes a marker required."""
 _NEXT_STAGE: Final = {PatchStage.ACTIVE: PatchStage.RETIRED, PatchStage.RETIRED: PatchStage.DROPPED}
-"""Later code may omit a dropped patch, so that stage is never missing."""
+"""DROPPED has no entry, because a task never needs code that declares a dropped patch."""
 
 
 class _Branch(Enum):
@@ -73,7 +74,7 @@ def _missing_old_branch(records: LoadedRecords, declared: PatchStages) -> Missin
 
 
 def _has_calls_since_operator_override(records: LoadedRecords) -> bool:
-    """Return whether a call is recorded after the last operator override, or at all without one."""
+    """Return whether a call is recorded after the last operator override, or the task's start."""
     return any(record.position >= records.override_position for record in records.call_records)
 
 
@@ -179,8 +180,8 @@ class DeclaredPatches(PatchAnswers):
     def _preset_patches_known_to_be_true(self) -> None:
         """Put the task on a patch's new branch without waiting for a call of `run.patched`.
 
-        That applies if this code has retired or dropped the patch, and so has deleted the `if`. It
-        also applies after a rollback, if such code ran the task earlier.
+        Code that has retired or dropped the patch has deleted the `if`, and kept the new branch.
+        That is either this code, or code that ran the task before a rollback.
         """
         for patch, stage in self.declared.items():
             if _is_retired_or_dropped(stage) or self._took_new_branch_while_retired(patch):
@@ -257,9 +258,9 @@ class DeclaredPatches(PatchAnswers):
     def _raise_divergence_for_new_patched_call(self, patch: str) -> None:
         """Raise InvalidStep, because an earlier run passed this line without calling `run.patched`.
 
-        Both runs list the patch in `@app.durable`, so only the earlier code can continue the task.
+        That run's code also declared the patch, so only that code can continue the task.
         """
-        # When the run ends, this description suspends the task until a worker has that code.
+        # `NewerCode` reads this when the run ends, and suspends the task for that code.
         self._state.needed_code_description = (
             f"code that declares patch {patch!r} without asking for it here"
         )
@@ -277,8 +278,8 @@ class DeclaredPatches(PatchAnswers):
         operation.note.patches = dict(self.answers) or None
         operation.note.declared_patches = self.declared
         if operation.is_new and not operation.is_nested:  # A replay may not reach a nested call.
-            # Every replay must match these markers. Workers of raftq 0.3.0 ignore
-            # `declared_patches`, so only a marker stops their code if it lacks the patch.
+            # No replay may skip these markers. Workers of raftq 0.3.0 ignore `declared_patches`,
+            # so only a marker stops such a worker if its code lacks the patch.
             self._queue_markers_before(operation, optional_if_replay_calls=_NAME_OF_NO_STEP)
 
     @override

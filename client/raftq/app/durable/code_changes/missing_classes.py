@@ -1,8 +1,8 @@
 """Leaves a strict task to newer code if this worker lacks a class of a recorded exception.
 
 The class may belong to newer code, or it may have been deleted, so the wait is limited. Its start
-is stored in the task's temporary divergence. All workers share that, and the first replay that gets
-past the class clears it.
+is stored in the task's divergence message, which all workers read. The first replay that gets past
+the exception clears the message.
 """
 
 import re
@@ -75,11 +75,7 @@ class MissingClasses:
         return next(_unimported_class_names(step_errors), None)
 
     def _is_task_about_to_die(self, error: BaseException | None) -> bool:
-        """Return whether the task has diverged fatally, or raised an error that is not retried.
-
-        Args:
-            error: What the task's function has raised, if anything.
-        """
+        """Return whether the task has diverged fatally, or raised an `error` that is final."""
         state = self._state
         has_fatal_divergence = state.fatal_error is not None and state.divergence is not None
         if has_fatal_divergence:
@@ -91,7 +87,7 @@ class MissingClasses:
 
     @property
     def is_already_waiting_for_class(self) -> bool:
-        """Whether this run lacks an exception class, as did the run that suspended the task."""
+        """Whether an earlier run began to wait for an exception class, and the wait continues."""
         return self._earlier_wait_start() is not None
 
     def _earlier_wait_start(self) -> datetime | None:

@@ -1,8 +1,8 @@
 """Matches the recorded calls of child tasks whose functions have moved to another module.
 
-`Note.child_calls` covers each task's *full name*, such as "shop.tasks.ship", and released workers
-depend on that. A task has moved if its recorded full name no longer exists and it is the only task
-with the short name, which is also how a worker finds it for a waiting call.
+The digests in `Note.child_calls` cover each task's *full name*, such as "shop.ship", as released
+workers expect. A task has moved if its recorded full name no longer exists and it is the only task
+with its *short name*, "ship". A worker finds the function of a queued task by the same rule.
 """
 
 import sys
@@ -17,7 +17,7 @@ from raftq.app.tasks.task import Task
 
 _Tasks: TypeAlias = Mapping[str, Task[..., Any]]
 _NAMES_BYTES_MAX: Final = 1_000
-"""The digests of the largest group leave 4 kB of a note free."""
+"""The names must fit into the 4 kB of a note that the digests of the largest group leave free."""
 
 
 def full_names(jobs: Sequence[EncodedJob]) -> list[str] | None:
@@ -88,7 +88,7 @@ class _MoveSearch:
         return [renaming for renaming in renamings if len(renaming) > 0]
 
     def _children_that_may_have_moved(self) -> list[TaskName]:
-        """Return the spawn's child tasks that no other task shares a short name with.
+        """Return the spawn's child tasks whose short names are unique.
 
         A moved task is recognized by its short name, such as "ship", so that name must be unique.
         """
@@ -102,8 +102,8 @@ class _MoveSearch:
         """Return whether a task such as "mail.ship" is the only one in its App named "ship"."""
         is_in_other_app = full_name not in self._full_names_in_app
         if is_in_other_app:
-            return True  # The names of that App's tasks are unknown, so assume that it is unique.
-        # The App lists a task under its short name only if that name identifies it.
+            return True  # That App's tasks are unknown here, so assume that the name is unique.
+        # The App lists a task under its short name only if that name is unique.
         identified_task = self._app_tasks.get(short_name)
         if identified_task is None:
             return False

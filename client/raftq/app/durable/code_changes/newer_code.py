@@ -131,7 +131,7 @@ class NewerCode:
     def _describe_newest_missing_patch(self) -> str | None:
         """After a failed replay, describe the code that has a patch which this run has missed.
 
-        A patch is missed if a record has a result of `run.patched` for it, and this run has none.
+        A patch is missed if an earlier run has called `run.patched` for it, and this run has not.
         """
         has_task_raised_own_error = self._state.fatal_error is None
         for record in reversed(self._records.call_records):
@@ -155,7 +155,7 @@ class NewerCode:
             return f"the old branch of patch {patch!r}"
         if patch in self._patches.declared:
             # This code has the patch, but has not reached its `if run.patched(…)`. The task needs
-            # code that does, or code that has retired the patch and so has no `if`.
+            # code that reaches the `if`, or code that has retired the patch and so has no `if`.
             return f"patch {patch!r} in retired_patches, or code that reaches its `if`"
         return f"patch {patch!r}"
 

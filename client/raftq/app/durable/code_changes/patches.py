@@ -1,7 +1,8 @@
 """`run.patched`, which chooses between old and new code. See docs/decisions/replays.md.
 
-Each record has the answers that preceded it. True is also recorded as a step, the *marker*, before
-the next operation begins, so that older code does not replace an operation that has no record yet.
+Each record lists the *answers*, the results of `run.patched`, that preceded it. True is also
+recorded as a step, the *marker*, before the next operation begins. Otherwise older code could run
+the old branch after that operation has had an effect but left no record.
 """
 
 from typing import Final
@@ -47,7 +48,7 @@ class Patches:
         self.reset()
 
     def reset(self) -> None:
-        """Start over with the strategy that applies until `use_declared_patches` is called."""
+        """Start over with newly loaded records. `use_declared_patches` may follow."""
         self._strategy = UndeclaredPatches(
             self._attempt, self._calls, self._records, self._cursor, self._outbox
         )
@@ -107,7 +108,7 @@ class Patches:
     def may_be_from_other_code(self, record: StepRecord) -> bool:
         """Return whether a required record may come from a higher version or another branch."""
         if not record.is_required:
-            return False
+            return False  # This replay may skip the record's call.
         is_from_higher_version = record.note.version > self._attempt.version
         if is_from_higher_version or self._has_conflicting_stored_answer(record):
             return True

@@ -38,11 +38,7 @@ def resolve_step_names(
 
 
 def _possible_record_names(records: LoadedRecords, name: str, former_name: str) -> list[str]:
-    """Return the names under which a step may have been recorded, the preferred one first.
-
-    Args:
-        former_name: The value of `run.options(formerly=…)`, or "".
-    """
+    """Return the names under which a step may have been recorded, the preferred one first."""
     names = [name, former_name] if former_name else [name]
     # Another deployment may have renamed the step. For example, it has recorded "pay" as "charge",
     # and was then rolled back to this code, which only knows "pay".
@@ -53,7 +49,7 @@ def _possible_record_names(records: LoadedRecords, name: str, former_name: str) 
 
 
 def _find_record(records: LoadedRecords, cursor: ReplayCursor, name: str) -> StepRecord | None:
-    """Return a step's next record to replay, or else the record that it was started, if any."""
+    """Return a step's next record to replay, or else a record of its start, or else None."""
     record_to_replay = cursor.next_record(name)
     if record_to_replay is not None:
         return record_to_replay

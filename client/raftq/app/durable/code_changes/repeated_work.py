@@ -108,8 +108,8 @@ class RepeatedWorkGuard:
         ]
         has_replayed_same_work = any(record.is_called for record in records_of_same_work)
         if has_replayed_same_work:
-            # The task sends the same reminder twice on purpose, for example. The second reminder
-            # is a mistake only if older code has sent a second one too.
+            # This run has replayed the work, so it repeats it on purpose, as with a second
+            # reminder. That is a mistake only if older code has recorded the second one too.
             return [
                 record
                 for record in _older_records_after(operation)

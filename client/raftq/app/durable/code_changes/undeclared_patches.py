@@ -4,7 +4,7 @@ Code that lacks a patch is either older than it, or so new that the `if` has bee
 code may have passed the patch, its answer is a *guess*, because only a replay of that code's
 records shows which branch it has taken. If the replay diverges, the task is requeued for a *trial*
 with some guesses flipped, until one combination reproduces the records. If none does, a last trial
-uses the original guesses again. That replay decides, because each may run on other code.
+uses the original guesses again, because the workers of the earlier replays may have had other code.
 """
 
 from typing import Final, NamedTuple, Self, override
@@ -38,7 +38,7 @@ class _Trial(NamedTuple):
     """The results of `run.patched` that a failed replay has stored for the next replay to try."""
 
     flipped_answers: dict[str, bool] | None
-    """By patch, the answers that replace the original guesses. None means no trial."""
+    """By patch, the answers that replace the guesses. {} is the last trial, and None no trial."""
     last_outcome_position: int
     """How far the task had got. The trial is obsolete once the task has a later outcome."""
 
@@ -255,12 +255,13 @@ class UndeclaredPatches(PatchAnswers):
         return {}
 
     def _store_trial(self, flipped_answers: dict[str, bool] | None) -> None:
-        """Queue a record with the results of `run.patched` for the next replay to try, if any.
+        """Queue a record with the answers for the next replay to try. None ends the trials.
 
         The record replaces that of the previous trial. The cluster lets only a failure be replaced,
         so the record is a `FailedStep`, with `is_replayed=False` so that no replay raises it.
         """
         previous_record = self._records.patch_trial
+        # The cluster stores one failure per position, so reusing the position replaces the record.
         position = previous_record.position if previous_record else self._outbox.take_position()
         note = notes.encode(_Trial(flipped_answers, self._last_outcome_position).to_note())
         self._outbox.add_record(
@@ -269,5 +270,5 @@ class UndeclaredPatches(PatchAnswers):
 
 
 def _is_none_called(records: list[StepRecord]) -> bool:
-    """Return whether this run has repeated none of the calls that made the records."""
+    """Return whether this run has called none of the recorded steps."""
     return not any(record.is_called for record in records)

@@ -27,7 +27,7 @@ class OldNodesRecorder(StepRecorder):
     async def require_step_support(self, driver: StepDriver) -> None:
         """Requeue the task and stop the run if the nodes are too old to store steps.
 
-        A lease does not show whether the nodes support steps, so this tries to read some.
+        A lease does not show whether the nodes support steps, so this requests the task's steps.
         """
         if self.step_count > 0:  # The nodes have already stored a step of this task.
             return
