@@ -93,7 +93,7 @@ class Children:
 
         The cluster has copied the outcomes into this task's records, so `job.result()` needs no
         request, and is the same in every replay. This raises if a job is not in the records, or if
-        a codec cannot decode its outcome. It reports an uncopied result that may expire.
+        a codec cannot decode its outcome. It also reports an uncopied result that may expire.
         """
         outcomes_without_copy: list[ChildOutcome] = []
         for job in jobs:  # A join may have a thousand jobs, so the common case calls no helper.
@@ -131,9 +131,9 @@ class Children:
     ) -> None:
         """Report the first result of the wait `name` that may expire before a replay reads it.
 
-        The task's records have no copy of these results, so they last only if the cluster has
-        *pinned* them, which suspends their TTL. An `@app.durable` fails now, rather than in a later
-        replay. An `@app.task` only gets a warning, because it may finish before the result expires.
+        A result that is not copied into the task's records lasts only if the cluster has *pinned*
+        it, which suspends its TTL. An `@app.durable` fails now, rather than in a later replay. An
+        `@app.task` only gets a warning, because it may finish before the result expires.
         """
         unpinned = [outcome for outcome in outcomes_without_copy if not outcome.is_result_pinned]
         if len(unpinned) == 0:
@@ -151,8 +151,8 @@ class Children:
         """
         if outcome.state is not TaskState.CANCELLED:
             return None
-        # The cluster names the cause, which is then the same in every replay. Older nodes do not,
-        # so all tasks in the workflow are searched.
+        # The cluster names the cause, which is then the same in every replay. Older nodes name
+        # none, so all tasks in the workflow are searched.
         cause_id = outcome.cause_id
         candidate_ids = [cause_id] if cause_id else [task_id.bytes for task_id in job._flow_ids]
         for candidate_id in candidate_ids:

@@ -48,7 +48,7 @@ class Joins:
         unjoined_ids = [task_id for task_id in task_ids if task_id not in joined_ids]
         timeout_ms, until_ms = parse_timeout(timeout)
         wait = WaitItem(self._attempt.token, name, timeout_ms, until_ms, tasks=unjoined_ids)
-        # A recorded wait is replayed even if no job is left, because skipping a record diverges.
+        # Replay a recorded wait even if all jobs are joined, because skipping a record diverges.
         if unjoined_ids or self._cursor.has_record_to_replay(name):
             await self._waits.wait(driver, wait, (StepKind.TASKS, StepKind.TIMEOUT))
         else:  # Earlier waits of this run have already read every outcome.
@@ -62,7 +62,7 @@ class Joins:
         try:
             for job in jobs:
                 outcome = job._finished
-                if isinstance(outcome, ChildOutcome):  # Only a plain success is cached as one.
+                if isinstance(outcome, ChildOutcome):  # The job succeeded, and needs no codec.
                     results.append(job._decode(outcome.result))
                 else:  # This raises the job's failure, applies a codec, or fetches a large result.
                     results.append(await driver.result(job))

@@ -74,6 +74,7 @@ class Opener:
         if record is None:
             if self._records.from_older_code and not is_nested:
                 # `RepeatedWorkGuard` uses these records to detect a renamed or an inserted step.
+                # It does not check nested calls, which have no fixed order.
                 operation.older_records_ahead_at_call = self._cursor.older_code_records_ahead()
             self._raise_if_step_limit_reached(name)
         elif record.is_completed:  # The record of a failure has no kind.
@@ -118,7 +119,7 @@ class Opener:
     def _notify_feed_turns_and_dry_run(
         self, driver: StepDriver, operation: DurableOperation
     ) -> None:
-        """Report that the task has called an operation to the parts that track its calls."""
+        """Report a call to the parts of the engine that track the task's calls."""
         if not operation.is_nested:  # The feed tracks which `emit`s precede each top-level call.
             self._feed.on_top_level_call(operation)
         if driver.turns is not None:  # Only async calls take turns.
@@ -162,7 +163,7 @@ class Opener:
         self._state.raise_if_ending()
         self._calls.reserve_name(record_name)  # No other call may replay the same record.
         wait.loaded_record = self._cursor.match_call(record_name).outcome
-        # A replay withholds the items of `emit`. The record proves that an earlier run has reached
+        # A replay holds back what the task emits. The record proves that an earlier run has reached
         # this wait, and so has already sent the items before it.
         self._feed.drop_withheld_items_if_recorded(wait)
         return wait.loaded_record

@@ -33,7 +33,7 @@ class _Failure(NamedTuple):
     error: BaseException
     """The exception that the task receives."""
     fatal_error: Exception | None = None
-    """`error` or a member of that group, if it ends an `@app.durable` even when it is caught."""
+    """raftq's own error, which ends an `@app.durable` even if caught. `error` is or contains it."""
 
 
 class Performer:
@@ -71,7 +71,7 @@ class Performer:
         Args:
             do_work: For example, calls a step's function and records the value.
         """
-        await self._recorder.require_step_support(driver)
+        await self._recorder.require_step_support(driver)  # Old nodes may be unable to store steps.
         self._raise_unless_operation_may_begin(operation)
         self._report_new_operation(operation)
         has_task_received_failures = operation.failure_count_at_call > 0
@@ -119,8 +119,8 @@ class Performer:
 
     def _raise_end_of_dry_run(self, operation: DurableOperation) -> NoReturn:
         """End a dry run of `raftq task repair` at a new operation, which it must not begin."""
-        # The baseline dry run is an ordinary replay, so it must not skip any record. The dry run
-        # without the failures may skip records, such as those of an `except` block.
+        # The first (baseline) dry run is an ordinary replay, so it must not skip any record. The
+        # second omits some failures, so it may skip records, such as those of an `except` block.
         if self._repair.is_baseline_dry_run:
             self._diverge_if_records_skipped(operation)
         self._repair.end_dry_run(self._calls.open_operations)
@@ -148,7 +148,7 @@ class Performer:
         """Before a new operation begins, record the failures that the task has caught.
 
         If the task catches a failed "ship" and calls "refund", every replay must see "ship" fail.
-        The same request sends the outbox.
+        The same request sends the other unsent records.
         """
         caught_failures = self._failures.held_before(operation)
         # A loop that only calls a failed step again needs no request for each failure. Those
@@ -166,7 +166,8 @@ class Performer:
     def _suspend_or_mark_fatal_if_raftq_failed(self, failure: _Failure) -> None:
         """Keep the task from handling a failure that comes from raftq, and not from its own code.
 
-        A stopping worker and outdated nodes raise `Suspended`, because the next run may succeed.
+        Raise `Suspended` if the worker is stopping or the nodes are too old, because a later run
+        may succeed.
         """
         self._state.raise_if_stopped()  # A stopping worker interrupts the step's function.
         self._state.requeue_and_raise_if_nodes_too_old(failure.error)

@@ -50,15 +50,15 @@ class RecordReplayer:
         """Check a call against its record, and return the recorded step or the rebuilt exception.
 
         Args:
-            before_return: Only for a wait. If the code has changed, it may diverge, or replace the
-                signal in `record` with one that has arrived earlier.
+            before_return: Only for a wait. If the code has changed, this callback may diverge, or
+                replace the signal in `record` with one that has arrived earlier.
         """
         # Concurrent operations return in the order in which they were recorded.
         await driver.wait_to_return(operation, record.position)
         self._state.raise_if_stopped()
         if record.is_cancellation:
-            # An earlier run has cancelled this call. This run has not, or the `await` above would
-            # have raised `CancelledError`.
+            # An earlier run has cancelled this call. If this run had done so too, the `await` above
+            # would have raised `CancelledError`.
             self._raise_because_not_cancelled_again(record)
         diverge_if_arguments_differ(self._state, operation, record)
         if self._attempt.deployment_observer is not None:  # Only `raftq replay` sets an observer.
@@ -116,7 +116,7 @@ class RecordReplayer:
             self._withdraw_failure_and_stop_run(record, reason)
 
     def _withdraw_failure_and_stop_run(self, record: StepRecord, reason: str) -> NoReturn:
-        """Withdraw a recorded failure and stop the run, so that the next run repeats the step."""
+        """Mark a failure as not to be replayed, and stop the run. The next run repeats the step."""
         advice = f"{reason}; the step runs again"
         self._attempt.warn("failure_not_replayed", step=record.name, advice=advice)
         # The dependents are the records that an `except` block for this failure may have made, such

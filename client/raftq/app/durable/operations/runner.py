@@ -1,8 +1,8 @@
 """The path that every step, spawn and wait takes, from its call to its outcome.
 
 Whatever a task has acted on is recorded, and every replay sees it again. So a call is first
-*opened*, which finds its record. If it has one, that is *replayed*. Otherwise the operation is new,
-and is *performed*. Each of these has a module of its own, and so have interruptions.
+*opened* (`opener.py`), which looks for its record. A record is *replayed* (`replayer.py`). Without
+one, the operation is new, and is *performed* (`performer.py`). See also `interruptions.py`.
 """
 
 import asyncio
@@ -125,7 +125,7 @@ class OperationRunner:
             return self._opener.assign_substitute_record(operation, substitute_name)
 
         if driver.turns is not None and self._opener.has_older_code_and_uncalled_records():
-            # Another subtask may have just found a substitute, and may call the uncalled records
+            # Another subtask may have just found a substitute, and may replay the remaining records
             # next. Wait for one more turn, so that this call does not seem to skip those records.
             await driver.turns.wait(operation, Turn.BEGIN)
         return None
@@ -163,7 +163,7 @@ class OperationRunner:
 
 
 def value_or_raise(outcome: T | BaseException) -> T:
-    """Return an outcome that is a value. Raise an exception, and keep its `__context__`."""
+    """Return `outcome`, or raise it with its original `__context__` if it is an exception."""
     if not isinstance(outcome, BaseException):
         return outcome
     original_context = outcome.__context__

@@ -86,9 +86,11 @@ class SignalValues:
         if self._records.malformed_signals.get(record.name) is MalformedSignalState.FAILED_ATTEMPT:
             return True  # The task did not handle this signal's error, which failed an attempt.
         if record.position < self._records.last_position:
-            # A later record exists, so the task may have caught the error. A replay repeats that.
+            # A later record exists, so the task may have caught the error and acted on it. The
+            # replay must raise the error again to take the same path.
             return False
-        # Of several malformed signals in a row, only the first needs to fail an attempt.
+        # The task first gets a chance to catch the error. Of several malformed signals in a row,
+        # however, only the first needs to fail an attempt.
         return follows_skipped_signal
 
     async def _has_valid_unread_signal(

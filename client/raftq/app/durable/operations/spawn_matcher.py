@@ -37,8 +37,8 @@ class SpawnMatch(NamedTuple):
 def match_unchanged(work: Any, note: Note) -> SpawnMatch | None:
     """Match a replayed spawn with its record, or return None unless it starts the same jobs.
 
-    This is a replay's fast path, which avoids building the child tasks. After None, the spawn
-    builds the tasks and compares them in full.
+    This is a replay's fast path, which avoids building the child tasks. If it returns None, the
+    caller builds the tasks and compares them in full.
 
     Args:
         work: A call of a task, a workflow, a group, or the Draft that `task.draft(…)` has built.
@@ -135,7 +135,7 @@ class SpawnMatcher:
         if recorded_indexes is not None:  # The jobs are unchanged, apart from their order.
             return recorded_indexes
 
-        returned_jobs = jobs.limited_to(recorded.count)  # A replay returns no additional jobs.
+        returned_jobs = jobs.limited_to(recorded.count)  # Further jobs have no ids to return.
         matches = self._match_allowing_moved_tasks(returned_jobs, recorded)
         do_all_match = len(matches) == jobs.job_count == recorded.count
         if not do_all_match:
@@ -161,7 +161,8 @@ class SpawnMatcher:
             )
         elif is_group and self._attempt.is_strict:
             recorded_jobs = RecordedJobs(notes.decode(record.note))
-            # In an older worker's record, even a new default queue keeps a member from matching.
+            # An older worker's digests include a task's defaults, such as its queue. A member may
+            # therefore fail to match only because a default has changed, which is allowed.
             if not old_spawns.may_differ_only_in_task_defaults(recorded_jobs, jobs, matches):
                 self._state.raise_or_warn_divergence(
                     f"step {record.name!r} was recorded for a group with other members, so "

@@ -141,10 +141,10 @@ class Spawns:
 
         Args:
             placeholder_jobs: Jobs that have the right result types, but may have other ids.
-            ids_by_job: Each job's own id, followed by those of its workflow's tasks, if any.
+            ids_by_job: Each job's own id. For a workflow of several tasks, all their ids follow.
         """
         # If an earlier run spawned three jobs and this one spawns two, all three are returned. The
-        # extra job gets the result type of the last placeholder, or no type if there is none.
+        # extra job gets the result type of the last placeholder, or no type without placeholders.
         extra_job = placeholder_jobs[-1] if placeholder_jobs else self._attempt.app.job(NO_ID)
         padded_jobs = chain(placeholder_jobs, repeat(extra_job))
         return [

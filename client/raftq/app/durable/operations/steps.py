@@ -113,10 +113,10 @@ class Steps:
         return names
 
     def _needs_function_digest(self, record_name: str) -> bool:
-        """Return whether a step of an `@app.durable` may now call its function.
+        """Return whether the task is an `@app.durable`, and the step has no result to replay.
 
-        The digest of that function reveals if the step would repeat work that other code has
-        recorded under another name. A step that replays its result repeats nothing.
+        Only such a step needs a digest of its function, which reveals if the step would repeat work
+        that other code has recorded under another name.
         """
         return self._attempt.is_strict and not self._cursor.has_result_to_replay(record_name)
 
@@ -210,7 +210,7 @@ class Steps:
         recorded_step = await self._recorder.record_value(call.driver, step, encode(call, value))
         if began_after_time_limit:
             # The task has caught its time limit, and this step may be a refund. If an
-            # `@app.durable` now fails, it must not be retried, or it would resume the undone work.
+            # `@app.durable` now fails, it must not be retried, or it would resume refunded work.
             self._state.has_stepped_after_limit = True
         return recorded_step
 
@@ -248,7 +248,7 @@ class Steps:
         self._outbox.on_step_started(step)
 
     def _timeout_seconds(self, policy: StepPolicy) -> float | None:
-        """Return a step's timeout, if any. Under a debugger, extend it to allow for breakpoints."""
+        """Return a step's timeout or None. Under a debugger, extend it to allow for breakpoints."""
         if policy.timeout_seconds is not None and self._attempt.is_debugged:
             return max(policy.timeout_seconds, _DEBUGGER_TIMEOUT_SECONDS)
         return policy.timeout_seconds

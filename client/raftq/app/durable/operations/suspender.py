@@ -82,8 +82,8 @@ class Suspender:
     ) -> RecordedStep:
         """Suspend the task by raising `Suspended`, or return a signal that has already arrived.
 
-        Subtasks may be waiting for "a" and "b" at once. Whichever takes an arrived signal stores it
-        as the `new_record` of the wait that accepts it. Only that wait leaves its loop.
+        Two subtasks may be in this method at once, waiting for "a" and "b". Either may receive the
+        signal "b", and stores it as the `new_record` of the wait for "b". Only that wait returns.
 
         Args:
             operation: A new wait, or a step in the backoff before its next try.
@@ -107,7 +107,7 @@ class Suspender:
     async def _finish_other_work(self, driver: StepDriver, wait: DurableOperation) -> bool:
         """Wait for other subtasks, and send unsent records. Return whether to suspend the task now.
 
-        After False, the wait must check whether it has a signal, and otherwise call this again.
+        If this returns False, the caller must call it again, unless `wait` has received a signal.
         """
         if driver.turns is not None:  # In an async task, other subtasks may still have work to do.
             await driver.turns.wait(wait, Turn.SUSPEND)
@@ -144,7 +144,7 @@ class Suspender:
         self._warn_if_waits_will_be_sequential(waits)
 
         position = self._outbox.take_position()  # The cluster records the end of the wait there.
-        # Even if the suspension does not need this request, taking an arrived signal does.
+        # `_take_arrived_signal` needs the combined request, even if the suspension does not.
         combined_request = self._request_for_all_waits(waits, position)
         request: SuspendItem
         if combined_request is not None and _needs_combined_request(operation, combined_request):
@@ -301,7 +301,7 @@ def _encode_wait(operation: DurableOperation) -> OpenWait:
 def _is_awaited(asyncio_task: Any) -> bool:
     """Return whether a coroutine awaits an asyncio task.
 
-    Awaiting it adds a done callback with a non-empty `contextvars` context. raftq's own callbacks
-    have an empty one.
+    Awaiting the task adds a done callback with a non-empty `contextvars` context. raftq's own
+    callbacks have an empty context.
     """
     return any(context for _callback, context in done_callbacks(asyncio_task))

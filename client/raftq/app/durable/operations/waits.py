@@ -74,6 +74,7 @@ class Waits:
             raise InvalidStep(f"the sleep {name!r} needs a duration or a datetime, but got None")
         name = self._attempt.checked_name(name)
         item = WaitItem(self._attempt.token, name, *parse_timeout(duration))
+        # Only a new async sleep can be raced against a running step, which is a mistake.
         is_new_async_sleep = not driver.is_blocking and not self._cursor.has_record_to_replay(name)
         warn_if_used_as_step_timeout = self._sleep_races.warn_if_used_as_step_timeout
         with warn_if_used_as_step_timeout(item) if is_new_async_sleep else nullcontext():
@@ -147,7 +148,7 @@ class Waits:
     async def _reconcile_with_changed_code(
         self, driver: StepDriver, item: WaitItem, record: StepRecord
     ) -> None:
-        """Check and update a wait's record before its replay, as the wait may have been changed."""
+        """Check and update a wait's record before its replay, in case the code has changed."""
         self._added_signals.diverge_if_recorded_timeout_does_not_fit(item, record)
         # For example, "a" has woken the task, but the wait now accepts "b", which arrived first.
         replacement = await self._added_signals.rerecord_if_added_signal_arrived(
