@@ -70,6 +70,7 @@ class CauseSearch:
         step does `raise Declined from unrelated`. The search then continues with the errors that
         the surrounding `except` blocks had caught.
         """
+        # A group may itself have been raised in the `except` block for a failed step.
         group_contexts = [group.__context__ for group in raised.enclosing_groups]
         outer_errors = [context for context in group_contexts if isinstance(context, Exception)]
         errors_to_search = deque([raised.error, *outer_errors])
@@ -147,7 +148,7 @@ class CauseSearch:
             if _has_cancellation_ended_asyncio_task(innermost):
                 return self._cancelled_together_with(innermost)
             return list(nested_failures)  # The cancellation stayed inside one asyncio task.
-        # No operation has raised `error`, so asyncio created it for the subtasks cancelled last.
+        # No operation has raised `error`, so asyncio created it for the latest cancelled subtasks.
         for failure in reversed(self._received):
             if _has_cancellation_ended_asyncio_task(failure):
                 return self._cancelled_together_with(failure)
@@ -189,7 +190,7 @@ def _index_by_error(received: Sequence[StepFailure]) -> dict[int, list[StepFailu
 
 
 def _is_interruption(error: BaseException) -> bool:
-    """Return whether `error` is, for example, CancelledError or SystemExit."""
+    """Return whether `error` is not an `Exception`, for example CancelledError or SystemExit."""
     return not isinstance(error, Exception)
 
 

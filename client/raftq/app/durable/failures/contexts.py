@@ -37,8 +37,8 @@ class ExceptionContexts:
     def save_cancellation(self, error: BaseException) -> None:
         """Save an operation's CancelledError, with the frames that are awaiting the operation.
 
-        `asyncio.timeout` may replace `error` with a TimeoutError in one of these frames. They then
-        link the `except TimeoutError` block to the cancelled operation.
+        `asyncio.timeout` may replace `error` with a TimeoutError in one of these frames. The saved
+        frames then link the `except TimeoutError` block to the cancelled operation.
         """
         self.asyncio_exceptions.append(SavedException(error, waiting_frames=calling_frames()))
 
@@ -47,6 +47,7 @@ class ExceptionContexts:
         if task in self._watched_tasks:
             return
         self._watched_tasks.add(task)
+        # The owner is found through the task's done callbacks, which asyncio clears when it ends.
         task_group_owner = asyncio_internals.group_parent(task)
         # Another callback may wake a coroutine that overwrites the exception's `__context__`.
         _prepend_done_callback(task, partial(self._save_exception_if_any, task_group_owner))
@@ -79,7 +80,6 @@ class ExceptionContexts:
         """
         # An exception may have left several asyncio tasks. Apply its oldest entry last, so it wins.
         for saved in reversed(self.asyncio_exceptions):
-            # An exception that had no original context keeps its current context.
             set_context(saved.error, saved.original_context or saved.error.__context__)
 
     def clear(self) -> None:

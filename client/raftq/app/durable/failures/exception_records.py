@@ -70,7 +70,7 @@ def rebuild(
             problem is that this process lacks that class.
     """
     name_to_report = "exception"  # An unreadable record does not even reveal the class's name.
-    with suppress(Exception), internal_access():  # Any error continues with the last line.
+    with suppress(Exception), internal_access():  # Any error is reported by `on_unstored` below.
         uncompressed = zlib.decompressobj().decompress(record, _UNCOMPRESSED_BYTES_MAX)
         error = _decoder.decode(uncompressed)
         class_name = error.mro[0].name
@@ -81,4 +81,4 @@ def rebuild(
         except MissingClass as missing:  # The exception's own class, or that of a group's member.
             name_to_report = str(missing)
             on_missing_class(name_to_report)
-    on_unstored(name_to_report)  # Rebuilding has failed. This call never returns.
+    on_unstored(name_to_report)

@@ -31,7 +31,7 @@ from raftq.protocol.steps import FailedStep
 _CANCELLED_TEXT: Final = "cancelled by the task"
 _RECENT_ERRORS_MAX: Final = 16
 _DETAILED_BYTES_MAX: Final = 1 * limits.MIB
-"""Once the failures of a task take this much, further ones keep only their classes."""
+"""Once a task's failures exceed this size, later ones store only their exception classes."""
 
 
 @dataclass(slots=True, eq=False)
@@ -80,7 +80,7 @@ class Failures:
         self._recent_errors: Final = deque[BaseException](maxlen=_RECENT_ERRORS_MAX)
         """Kept to drop their tracebacks later. `received` lacks retried and dropped failures."""
         self.start_and_end_by_position: Final[dict[int, tuple[float, float]]] = {}
-        """By position, when the new failures of this run began and ended."""
+        """When each operation that failed in this run began and ended, for its stored duration."""
 
     def load(self, recorded: Sequence[FailedStep]) -> None:
         """Count the failures of earlier runs towards the task's limits."""
@@ -101,7 +101,7 @@ class Failures:
                 self._drop_latest_held_failure_if_any(operation.name)
             stored = self.count_and_serialize(operation, operation.position, error, note)
             failure = StepFailure(operation, error, stored, note, is_recorded=False)
-            self._register_received(failure)  # `received` lists all failures, recorded or not.
+            self._register_received(failure)
             self._held.append(failure)
 
     def _drop_latest_held_failure_if_any(self, step_name: str) -> None:
@@ -122,7 +122,7 @@ class Failures:
         failure.sequence_number = self.next_failure_number
         failure.asyncio_task = operation.asyncio_task
         self.received.append(failure)
-        self.next_failure_number += 1  # `len(received)` would not count dropped failures.
+        self.next_failure_number += 1
         if failure.is_cancellation:  # A timeout may replace the CancelledError with a TimeoutError.
             self._exception_contexts.save_cancellation(failure.error)
         if operation.asyncio_task is not None and operation.note.is_from_subtask:
@@ -176,7 +176,7 @@ class Failures:
         return text, _with_exception(note, error, only_class=only_class)
 
     def _remember_period_if_started(self, operation: DurableOperation, position: int) -> None:
-        """Remember when a failed operation began and ended, if it has really run."""
+        """Remember when a failed operation began and ended, unless it never started."""
         if operation.has_started:
             self.start_and_end_by_position[position] = (
                 operation.began_at,
@@ -194,8 +194,8 @@ class Failures:
     def held_before(self, operation: DurableOperation) -> list[StepFailure]:
         """Return the held failures that the task may have acted on by calling an operation.
 
-        If the task catches the failure of "pay" and then calls "refund", the result for "refund"
-        includes the failure of "pay".
+        If the task catches the failure of "pay" and then calls "refund", the failure of "pay" is
+        among those held before "refund".
         """
         # A failure inside another, concurrent step is not visible to this operation.
         visible_scopes = _enclosing_scopes(operation)
@@ -231,7 +231,7 @@ class Failures:
             self._stored_bytes -= _bytes_of(failure.stored)
 
     def drop_frames(self) -> None:
-        """Drop the references to the frames and asyncio tasks of a run that has ended."""
+        """Break the reference cycles through the frames and asyncio tasks of a finished run."""
         drop_tracebacks([*self._recent_errors, *(failure.error for failure in self.received)])
         for failure in self.received:
             failure.asyncio_task = None

@@ -109,8 +109,8 @@ class _ExceptBlock:
     def infer_caught_exception(self) -> BaseException:
         """Return the exception that has led the task into this `except` block.
 
-        That is normally the known exception whose traceback best matches that of the error which
-        the block has raised. But a TaskGroup or a timeout raises a new exception, unknown to raftq.
+        That is normally the saved exception that shares the deepest frame with the block's error.
+        A TaskGroup or a timeout raises a new exception, so this returns the errors behind that one.
         """
         best_match = self._raised_traceback.best_match(self._errors_that_block_may_have_caught())
         if self._has_propagated_to_block(best_match):
@@ -123,7 +123,7 @@ class _ExceptBlock:
         ]
         if errors_of_awaited_subtasks:
             return BaseExceptionGroup("", errors_of_awaited_subtasks)
-        # Otherwise, it has caught a TimeoutError. Return the exception that this has replaced.
+        # Otherwise, the block has caught a TimeoutError. Return the error that it has replaced.
         known_errors = [saved.error for saved in self._asyncio_exceptions]
         known_errors += [failure.error for failure in self._failures_newest_first]
         return self._raised_traceback.best_match(known_errors)
@@ -132,8 +132,8 @@ class _ExceptBlock:
         """Return Python's `__context__`, and the errors of subtasks and steps as alternatives."""
         failures = self._failures_newest_first
         if self._has_propagated_to_block(self._python_context):
-            # The context is plausible. A timeout may still have overwritten it, but only for steps
-            # that failed before the timeout, so skip the failures after the latest cancellation.
+            # The context is plausible, unless a timeout has overwritten it. The true context then
+            # precedes that timeout, so skip the failures after the latest cancellation.
             failures = list(dropwhile(lambda failure: not failure.is_cancellation, failures))
         alternatives = [saved.error for saved in self._asyncio_exceptions]
         alternatives += [failure.error for failure in failures]

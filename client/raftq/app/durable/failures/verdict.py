@@ -26,7 +26,7 @@ class Decision(Enum):
     RERUN_STEP_IF_TRIES_LEFT = auto()
     """No operation has acted on the failure, so the step runs again, unless it has no try left."""
     RERUN_STEP = auto()
-    """The step runs again, because of `RetryLater`, or because another such step made it fail."""
+    """The step runs again, after `RetryLater`, or as its failure followed from a withdrawn one."""
     RERUN_STEP_WITH_WARNING = auto()
     """The step runs again, with a warning, although a lenient task has acted on its failure."""
     RETRY_KEEPING_STEP_FAILED = auto()
@@ -52,7 +52,7 @@ class Verdict:
     """The decisions for all step failures that have escaped from one attempt."""
 
     decisions: list[tuple[StepFailure, Decision]]
-    """A failure has several if it has escaped as several members of an exception group."""
+    """A failure appears once for each member of an exception group that it has led to."""
 
     @property
     def ends_task(self) -> bool:
@@ -65,7 +65,7 @@ class Verdict:
         return [failure for failure, decision in self.decisions if decision in wanted]
 
     def first_step_name(self, decision: Decision) -> str | None:
-        """Return the name of the first step with a decision, if there is one."""
+        """Return the name of the first step that got `decision`, or None if no step did."""
         failures = self._failures_with(decision)
         return failures[0].stored.name if failures else None
 
@@ -87,11 +87,11 @@ class Verdict:
         """
         for failure in self.failures_to_rerun():
             for earlier_try in failure.operation.failed_tries:
-                # The task never received the failure of this try.
+                # The step starts again from its first try. The task never saw this try's failure.
                 yield Withdrawal(earlier_try.failure, may_have_been_handled=False)
             if failure.is_recorded:  # It was recorded because the task continued after it.
                 yield Withdrawal(failure.stored, may_have_been_handled=True)
-            # Unrecorded cancellations from a large TaskGroup could use up the limit of failures.
+            # Skip unrecorded cancellations: a large TaskGroup could use up the limit of failures.
             elif not failure.is_cancellation:
                 yield Withdrawal(failure.stored, may_have_been_handled=False)
 
@@ -206,5 +206,8 @@ def _with_resulting_failures(
 
 
 def _is_cancelled_because_of_other_operation(failure: StepFailure) -> bool:
-    """Return whether an operation was cancelled because another one ended, and not by a timer."""
+    """Return whether an operation was cancelled because another one ended, and not by a timer.
+
+    If one timeout cancels several operations, this is true for all but the first of them.
+    """
     return failure.is_cancellation and not failure.operation.is_first_cancelled_by_timer

@@ -134,12 +134,12 @@ def _as_items(kind: type) -> Conversion:
 
 
 def _elements(base: Any, value: object) -> object:
-    """Copy a collection with its built-in base's code, which a subclass may have overridden."""
+    """Copy a collection with its built-in base's `__iter__`, bypassing a subclass's override."""
     return list(base.__iter__(value))
 
 
 def _items(base: Any, value: object) -> object:
-    """Copy a mapping with its built-in base's code, which a subclass may have overridden."""
+    """Copy a mapping with its built-in base's `items`, bypassing a subclass's override."""
     return dict(base.items(value))
 
 
@@ -183,7 +183,7 @@ def native_base(kind: type) -> Any:
     That is its nearest base that is not written in Python, such as `OSError`, `dict` or `object`.
     """
     base = kind
-    # `base.__new__(kind)` needs `base` in the MRO, from which a custom metaclass can remove it.
+    # `base.__new__(kind)` needs `base` in the MRO. LimitReached, for one, omits Exception there.
     while not is_native(base) or base not in kind.__mro__:
         base = base.__base__ or object
     return base
@@ -193,7 +193,8 @@ def is_plain_data(kind: type) -> bool:
     """Return whether a replay can rebuild an instance of `kind` by copying its data.
 
     That works for an ordinary class, and for a subclass of a built-in type such as `list` or `str`.
-    It does not work for a class such as `socket`, which has hidden state in C.
+    It does not work for a class such as `socket`, which keeps state in C, or for a class with
+    `__del__`, whose copy would release the original's resources again.
     """
     if kind is object:  # A bare `object()` has only its identity.
         return False

@@ -23,7 +23,7 @@ def calling_modules() -> list[str]:
 
 
 def calling_package() -> str:
-    """Return the top-level package of the code that has called the function which calls this."""
+    """Return the top-level package of the caller's caller, such as "contextlib"."""
     frame = sys._getframe(2)
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
@@ -48,6 +48,6 @@ def is_being_imported(module: object) -> bool:
 
 
 def is_native(kind: type) -> bool:
-    """Return whether a class is not written in Python, so that it may have hidden state."""
+    """Return whether a class is not written in Python, so that it may keep state in C."""
     has_native_new = type(vars(kind).get("__new__")) is type(object.__new__)
     return has_native_new or bool(kind.__flags__ & _IS_IMMUTABLE_TYPE)

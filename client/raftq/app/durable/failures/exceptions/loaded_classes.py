@@ -23,7 +23,7 @@ class ClassName(Struct, frozen=True, array_like=True):
     module: str
     qualname: str
     is_global: bool
-    """Whether the name led to the class. It does not if the class was created by a function."""
+    """Whether `module.qualname` led to the class, which is false for a function's local class."""
     is_exception: bool
 
     @property
@@ -71,7 +71,7 @@ def find_classes(name: ClassName) -> list[type]:
     ]
     if name.is_global and module_attributes:
         return module_attributes
-    # A class that a function has created is no such attribute, so search all loaded classes. If
+    # A class that a function has created is not in its module, so search all loaded classes. If
     # none has the name, the class may have become an attribute of the module since it was recorded.
     return _search_all_classes(name) or module_attributes
 
@@ -136,7 +136,7 @@ def _top_package(module: str) -> str:
 
 def _path_of(kind: type) -> _ClassPath:
     """Return a class's module, as another process would import it, and its qualified name."""
-    if kind is LimitReached:  # It presents itself under the name of its base class.
+    if kind is LimitReached:  # Its `__qualname__` is that of its base, TimeLimitExceeded.
         return _ClassPath("raftq.app.errors", "LimitReached")
     return _ClassPath(importable_name(str(kind.__module__)) or "__main__", kind.__qualname__)
 
@@ -155,7 +155,7 @@ def _global_classes(module: str, qualname: str) -> list[type]:
             member = getattr(member, "__dict__", {}).get(part)
         if issubclass(type(member), type):  # `isinstance` would evaluate a lazy proxy.
             kinds.append(cast(type, member))
-    return list(dict.fromkeys(kinds))  # Remove duplicates, and keep the order.
+    return list(dict.fromkeys(kinds))
 
 
 def _classes_with_same_qualname(name: ClassName) -> list[type]:

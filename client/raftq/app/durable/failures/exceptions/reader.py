@@ -139,7 +139,7 @@ class _ErrorParts(NamedTuple):
         return rebuilt
 
     def _allocate(self, kind: Any) -> BaseException:
-        """Create an instance without `__init__`. Groups and pydantic errors need arguments."""
+        """Create an instance without `__init__`. Groups and pydantic errors get their items now."""
         if self.group_members:
             message = self.attributes.get("message")
             message = message if type(message) is str else ""  # It may be a placeholder.
@@ -205,7 +205,7 @@ def _loaded_classes(mro: list[stored_format.ErrorClass], path: ValuePath) -> _Lo
 
 
 def _most_derived_classes(classes_per_name: Iterable[list[type]]) -> list[type]:
-    """Choose the bases for a rebuilt exception, without a class that is inherited anyway.
+    """Choose the bases for a rebuilt exception, omitting those that an earlier one inherits from.
 
     `[[PaymentError], [Exception], [BaseException]]` gives `[PaymentError]`.
 
@@ -270,7 +270,7 @@ def _can_rebuild_pydantic_state(kind: type, pydantic_errors: Any) -> bool:
 def _validation_error(kind: Any, title: object, pydantic_errors: Any) -> Any:
     """Create pydantic's ValidationError from the recorded result of its `errors()`.
 
-    If their messages cannot be reproduced exactly, the result has an empty list of errors.
+    If the recorded messages cannot be reproduced exactly, the result has an empty list of errors.
     """
     custom_error = sys.modules["pydantic_core"].PydanticCustomError
     title = title if type(title) is str else ""  # It may be a placeholder.
@@ -371,7 +371,7 @@ def _named_instance(kind: type, name: str) -> object:
     """Return the instance of `kind` that is a constant of that class, or else of its module."""
     constants: dict[str, object] = {**vars(sys.modules[kind.__module__]), **vars(kind)}
     constant = constants[name]
-    if type(constant) is not kind:  # The name now refers to something else than it did.
+    if type(constant) is not kind:  # The name now refers to an object of another class.
         raise CannotRebuild
     return constant
 
@@ -385,7 +385,7 @@ def _read_instance(instance: stored_format.Instance, path: ValuePath) -> object:
     content = _read_value(instance.content, path)  # For example, the items of a list subclass.
     kind = find_class(instance.class_name)
     if kind is None:
-        # A worker with other code may have a module-level class, so report the class's name.
+        # Name a module-level class, so that the task can wait for a worker whose code has it.
         if instance.class_name.is_global:
             path = path.with_missing_class(str(instance.class_name))
         return Unstored(path, _public(attributes))

@@ -57,7 +57,7 @@ class ValuePath(NamedTuple):
     stop_run_and_raise: Callable[[str], NoReturn]
     """Is called with `dotted_name` when the task uses a value that is missing."""
     remember_missing_class: Callable[[str], None]
-    """Is called first, with `missing_class_name`, if there is one. It returns normally."""
+    """Is called before `stop_run_and_raise`, with `missing_class_name` unless that is empty."""
     missing_class_name: str = ""
     """The class without which the value cannot be rebuilt, although it was recorded."""
 
@@ -110,9 +110,9 @@ class Unstored:
         """Return a recorded attribute. Reading any other attribute raises, except in a log."""
         recorded_attributes = object.__getattribute__(self, "_recorded_attributes")
         if name in recorded_attributes:
-            # The attribute may be a placeholder too.
             return _value_or_raise_if_missing(recorded_attributes[name])
-        # Python probes for protocols such as `__notes__`. `isinstance` and `vars` are real uses.
+        # Python probes for optional attributes such as `__notes__`, which must not stop the run.
+        # But `isinstance` reads `__class__`, and `vars` reads `__dict__`, which are real uses.
         is_protocol_probe = name.startswith("__") and name not in ("__class__", "__dict__")
         if is_protocol_probe:
             raise AttributeError(name)
@@ -249,5 +249,6 @@ def _most_derived_metaclass(bases: list[type]) -> type:
 
 
 def class_behind_substitute(kind: type) -> type:
-    """Return the class that a replay's generated class poses as. Any other class is its own."""
+    """Return the real class that a substitute class poses as. Return any other class unchanged."""
+    # `__real_class__` is None if the real class is not loaded, so only the substitute exists.
     return (kind.__real_class__ or kind) if issubclass(kind, SubstituteBase) else kind

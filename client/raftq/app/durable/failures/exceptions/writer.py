@@ -70,7 +70,6 @@ class ErrorWriter:
         self._enclosing_values: list[object] = []
         """The values that are being encoded, outermost first, which reveal a cycle."""
         self._encoded_mro_by_class: dict[type, list[stored_format.ErrorClass]] = {}
-        """The cache of `_encode_mro`."""
 
     def encode_error(self, error: BaseException, object_depth: int = 0) -> stored_format.Error:
         """Encode an exception, and track it so that a reference back to it ends the recursion.
@@ -279,8 +278,8 @@ class ErrorWriter:
     def _encode_public_attributes(self, value: Any, object_depth: int) -> Opaque:
         """Encode only the public attributes of an object that a replay cannot rebuild.
 
-        Such an object has a depth limit that is one level lower than that of plain data. Its
-        getters are skipped, because the C code of an unknown class may block.
+        Such an object is left out one level of depth sooner than plain data. Its getters are
+        skipped, because the C code of an unknown class may block.
         """
         if object_depth >= self._limits.object_depth_max - 1:
             return _LEFT_OUT
@@ -362,7 +361,7 @@ def _is_libpq_result(kind: type) -> bool:
 def _state_of(value: Any, *, read_getters: bool = True) -> dict[str, Any]:
     """Return an object's `__dict__`, slots and native fields, without running its Python code.
 
-    `read_getters` also calls the getters written in C, which may block in an unknown class.
+    With `read_getters`, this also calls getters written in C, which may block in an unknown class.
     """
     kind = _type_of(value)
     state: dict[str, Any] = {}
@@ -379,7 +378,10 @@ def _state_of(value: Any, *, read_getters: bool = True) -> dict[str, Any]:
 
 
 def _reference_to_constant(value: Any, kind: type) -> stored_format.Constant | None:
-    """Return a reference to an enum member, or to a constant of its class or module, or None."""
+    """Return a reference to `value` if it is an enum member or an upper-case constant, else None.
+
+    A task may compare such a value with `is`, so a replay must get the same object, not a copy.
+    """
     if _is_subclass(kind, Enum):
         is_flag = _is_subclass(kind, Flag)  # A combination of flags is stored as its number.
         return stored_format.Constant(name_of(kind), value.value if is_flag else value.name)
