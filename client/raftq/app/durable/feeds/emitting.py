@@ -28,11 +28,11 @@ UNCONFIRMED_BYTES_MAX: Final = 1 * limits.MIB
 UNPACED_BYTES_MAX: Final = 4 * limits.MIB
 """The largest backlog of a blocking `emit` on an event loop, where it cannot wait."""
 _PAUSE_SECONDS_MIN: Final = 0.02
-"""Shorter pauses are left to add up, because each one costs a timer."""
+"""A pause costs a timer, so a task pauses only once it is this far ahead of the rate limit."""
 _NAME_LENGTH_MAX: Final = 128
 _NAME: Final = re.compile(TASK_NAME_PATTERN)
 _tokens_of_attempts_in_parent_process: Final[set[int]] = set()
-"""Empty unless this process is a child that a task has forked."""
+"""The lease tokens of the attempts that have forked this process. In the parent it stays empty."""
 
 
 class Emitter:
@@ -118,7 +118,8 @@ class Emitter:
         function. Any other item is left out while the run is replaying or stopping.
         """
         was_name_emitted_before = type(name) is str and name in writer.latest_size_by_name
-        if self._attempt.secrets or not was_name_emitted_before:  # Secrets must always be masked.
+        # A name that was emitted before is known to be valid, but may still contain a secret.
+        if self._attempt.secrets or not was_name_emitted_before:
             name = self._validate_and_mask_name(name)
         is_forked_child_process = self._attempt.token in _tokens_of_attempts_in_parent_process
         if is_forked_child_process:  # The worker sends only the buffer of the parent process.
@@ -152,8 +153,7 @@ class Emitter:
     def _raise_unless_called_by_hook(self) -> None:
         """After the task's function has ended, let only the App's hooks emit.
 
-        Hooks use the same thread or asyncio task as the function did. Code that the function has
-        left running uses another one.
+        Hooks run in the function's own thread or asyncio task, unlike code that outlives it.
         """
         is_on_function_thread_or_task = self._attempt.is_in_task_function
         if not is_on_function_thread_or_task:
@@ -219,7 +219,7 @@ class Emitter:
                 f"step {step.name!r} is a transaction, which cannot include feed items: return the "
                 "value, and emit it after the step"
             )
-        # A cancelled step keeps `is_running`, but is removed from the open operations.
+        # Both checks are needed: a cancelled step keeps `is_running`, but is no longer open.
         if not step.is_running or step not in self._calls.open_operations:
             raise InvalidStep(
                 f"step {step.name!r} has ended, so code that it has left running cannot emit: wait "

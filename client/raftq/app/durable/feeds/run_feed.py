@@ -57,6 +57,7 @@ class RunFeed:
         """
         last_record_to_replay = records.last_surely_repeated_call()
         self._last_record_to_replay = last_record_to_replay
+        # Replayed calls are not numbered again, so new numbers continue after the last of them.
         self.last_call_number = (
             last_record_to_replay.note.call_number if last_record_to_replay else 0
         )
@@ -94,8 +95,8 @@ class RunFeed:
     def on_top_level_call(self, operation: DurableOperation) -> None:
         """Handle the call of a step, spawn or wait that is not nested in a step.
 
-        A replay withholds emitted items as likely repeats, and drops them at each recorded call.
-        After the replay, each call is numbered, so that emitted items can refer to the latest call.
+        During a replay, a recorded call drops the items that were withheld as likely repeats.
+        After the replay, each call gets a number, under which the items that follow are stored.
         """
         has_records_left_to_replay = self._last_record_to_replay is not None
         if has_records_left_to_replay:
@@ -134,8 +135,8 @@ class RunFeed:
     def end_replay(self, open_operations: Iterable[DurableOperation]) -> None:
         """End the replay early, and add the items that it has withheld as repeats to the feed.
 
-        For example, changed code emits an item after call 3, and then begins a new step instead of
-        the recorded one. The new step becomes call 4, and the item is added after call 3.
+        For example, the records end with call 4, but changed code emits an item and begins a new
+        step instead. That step becomes call 5, and the item is stored under the call number 4.
         """
         self._last_record_to_replay = None
         call_before_withheld_items = self.last_call_number
@@ -144,9 +145,10 @@ class RunFeed:
             self.writer.add_withheld_items(call_number=call_before_withheld_items)
 
     def _number_unrecorded_calls(self, operations: Iterable[DurableOperation]) -> None:
-        """Number the top-level calls that have no record and no number yet.
+        """Number the new top-level calls that were made during the replay, which numbers none.
 
-        Calls are not numbered during a replay, so changed code can have made such calls by its end.
+        A later run finds the last call to replay by its number, and keeps the items before that
+        call. It would overlook a record without a number.
         """
         for operation in list(operations):
             has_number = operation.note.call_number > 0

@@ -33,7 +33,7 @@ _OFFSET_THAT_DELETES: Final = 0
 
 
 class _FirstOffset(NamedTuple):
-    """Where the items of a step begin, or those between two calls. They are discarded together."""
+    """The start of a group of items that is discarded as a whole: a step's, or between calls."""
 
     key: str
     """The cluster's key for the offset: "CALL_NUMBER", or "DIGEST_OF_OUTERMOST_STEP:STEP"."""
@@ -154,9 +154,8 @@ class FeedWriter:
     ) -> None:
         """Buffer an item, and count it towards the rate limit.
 
-        A retry discards a step's items, from the offset of the step's first item on. So that offset
-        is stored. Items outside of steps are grouped by `call_number` instead, which is the number
-        of the task's latest step, spawn or wait.
+        Items are grouped by their step, or outside of steps by the number of the preceding call.
+        The first item of a group also stores its offset, from which a retry discards the group.
         """
         entry = FeedEntry(name, value, step=None if step is None else step.name)
         size_bytes = len(value) + len(name) + len(entry.step or "") + _ENTRY_OVERHEAD_BYTES
@@ -200,8 +199,8 @@ class FeedWriter:
     def withhold_item(self, name: str, value: bytes) -> None:
         """Keep an item of a replay out of the feed, because an earlier run has probably sent it.
 
-        The item stays in memory until that is certain. If the replay reaches a recorded call, the
-        item is dropped. If the replay begins a new operation instead, the item is sent after all.
+        The item waits in memory. It is dropped if the replay reaches a recorded call, and sent
+        after all if the replay begins a new operation or returns instead.
         """
         self._withheld_bytes += len(value) + _ENTRY_OVERHEAD_BYTES
         # Items above the limit are lost. That raises an error only if they must be sent later.
@@ -256,8 +255,8 @@ class FeedWriter:
     def discard_after_call(self, call_number: int) -> None:
         """Discard the items that the task has emitted outside of steps since a numbered call.
 
-        For 3, these are the items between calls 3 and 4, between calls 4 and 5, and so on. The
-        offsets at which those groups of items begin are deleted, here and in the cluster.
+        For `call_number=3`, these are the items between calls 3 and 4, calls 4 and 5, and so on.
+        The offsets at which those groups of items begin are deleted, here and in the cluster.
         """
         numbers = [number for number in self._first_offset_after_call if number >= call_number]
         if not numbers:
@@ -299,7 +298,7 @@ def _offset_key_of(step: DurableOperation) -> str:
 
     For "upload" nested in "publish", the key is "DIGEST_OF_PUBLISH:upload". If "publish" has a
     record, a replay skips both steps, so the items of "upload" must stay. A digest suffices to find
-    that record. Otherwise the replay discards the items, which requires the full name "upload".
+    that record, whereas the marker that discards the items needs the full name "upload".
     """
     outermost = step
     while outermost.enclosing_step is not None:

@@ -61,15 +61,15 @@ class RecordOutbox:
         self.queued_failures: Final[list[FailedStep]] = []
         """The queued records that the cluster stores as failures, such as the tries of a step."""
         self.markers: Final[dict[str, PendingMarker]] = {}
-        """By the name of their step."""
+        """The unsent patch markers, by the step name under which each will be stored."""
         self.marker_count = 0
         """How many markers this run has added. Each counts towards the task's limit of steps."""
 
     def load(self, records: LoadedRecords) -> None:
         """Continue from the records of earlier runs.
 
-        New positions follow the recorded ones. Also remember whether the task has a patch marker,
-        and which code versions have started its unfinished steps, to store none of them twice.
+        New positions follow the recorded ones. The patch markers and unfinished steps determine
+        which code versions still have to be stored; see `_must_store_code_version`.
         """
         self._free_positions = count(records.last_position + 1)
         self._unrecorded_steps.keep_provisional_positions_above(records.last_position)
@@ -119,8 +119,8 @@ class RecordOutbox:
     ) -> None:
         """Make a failed step run again, by queuing a record of its failure that no replay raises.
 
-        The new record replaces the failure, and only shows that the step has started. The first
-        such record from each version of the task's code also identifies that version in its note.
+        The new record replaces the failure, and only shows that the step has started. Its note may
+        also show which version of the code has started it; see `_must_store_code_version`.
 
         Args:
             has_dependents: Whether later records may come from an `except` block for the failure,
@@ -156,9 +156,7 @@ class RecordOutbox:
     def remove_sent(self, sent: Iterable[FailedStep]) -> None:
         """Remove the queued records that the cluster has now stored."""
         for failure in sent:
-            if (
-                failure in self.queued_failures
-            ):  # A concurrent call may have sent and removed it too.
+            if failure in self.queued_failures:  # A concurrent call may have removed it already.
                 self.queued_failures.remove(failure)
 
     # ------------------------------------------------------------ which code has started a step
@@ -173,7 +171,7 @@ class RecordOutbox:
         return uses_patches or has_raised_version or is_step_renamed
 
     def _must_store_code_version(self, step_name: str, call_note: Note) -> bool:
-        """Return whether a withdrawn failure needs a note with the version and patches of its code.
+        """Return whether the record that `withdraw` queues needs the code's version and patches.
 
         The cluster never evicts a failure with a note, so notes are used sparingly. If version 2
         fails at "charge" in 100 attempts, only the first failure needs one.

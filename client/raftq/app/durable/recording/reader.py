@@ -29,6 +29,7 @@ class StepReader:
         if not has_records:
             # The cluster drops the records when a task finishes.
             self._state.abandon_and_raise("the task has finished since it was leased")
+        # Even an App without codecs can have encoded records, such as a signal from another App.
         needs_decoding = self._uses_codec or has_encoded(stored)
         if not needs_decoding:
             return stored

@@ -126,7 +126,7 @@ class StepRecorder:
         return self._state.changed_order_message or ""
 
     async def require_step_support(self, driver: StepDriver) -> None:
-        """Do nothing, because these nodes support steps. `OldNodesRecorder` has to check."""
+        """Do nothing, because nodes that store failures also support steps. A subclass checks."""
 
     # ------------------------------------------------------------ values
 
@@ -245,7 +245,6 @@ class StepRecorder:
 
     def _replay_metadata(self, step: DurableOperation) -> ReplayMetadata:
         """Return what a replay needs besides a step's value. `OldNodesRecorder` overrides this."""
-        # A replay must raise the failures that the task had caught before it called the step.
         has_any_earlier_call_failed = step.failure_count_at_call > 0
         caught_failures = self._failures.held_before(step) if has_any_earlier_call_failed else []
         return ReplayMetadata(caught_failures, step.position, notes.encode(step.note))
@@ -253,17 +252,15 @@ class StepRecorder:
     def _mark_note_if_value_is_offloaded(self, note: bytes, encoded_value: bytes) -> bytes:
         """Return a step's note, marked as encoded if a codec has stored the value elsewhere.
 
-        A worker of an older release then fails on the note, before it calls the task's function.
+        A worker of an older release cannot read such a value. It then fails on the note, before it
+        calls the task's function, which might catch the error.
         """
         return self._codec.note_for(encoded_value, note) if self._uses_codec else note
 
     # ------------------------------------------------------------ waits
 
     def suspension_for(self, item: WaitItem, note: Note, position: int) -> SuspendItem:
-        """Return the request that suspends the task: the wait, with what its record will need.
-
-        `WaitItem` extends `SuspendItem` with these fields, which `OldNodesRecorder` must omit.
-        """
+        """Return the request that suspends the task: the wait, with its position and its note."""
         return structs.replace(item, position=position, note=notes.encode(note))
 
     async def end_wait_without_suspending(
@@ -368,7 +365,7 @@ class StepRecorder:
 
         Args:
             held: Exceptions that the task has received, and that every replay must now raise too.
-            escaped_wait: The wait whose error has ended the attempt, if any.
+            escaped_wait: The wait whose error has ended the attempt, or None.
             divergence: How the replay has differed from the records. "" clears the stored text,
                 and None leaves it.
         """
@@ -418,7 +415,8 @@ class StepRecorder:
     def _durations_as_of_now(self, times: _TimesByPosition) -> list[StepDuration]:
         """Convert start and end times to (position, duration_ms, ended_ms_ago), for a request.
 
-        The result is relative to now, because the cluster does not share this worker's clock.
+        The result is relative to now, because the cluster does not share this worker's clock. So
+        each try of a request must call this again.
         """
         if not self._attempt.nodes_store_feeds:
             return []  # Nodes that are too old for feeds cannot store durations either.
@@ -456,7 +454,7 @@ class StepRecorder:
 def _is_permanent_divergence(text: str) -> bool:
     """Return whether a stored text is a divergence that stays even if a later replay matches.
 
-    A worker with outdated code stores a temporary divergence instead, which such a replay clears.
+    A worker with outdated code stores a temporary divergence, which a matching replay clears.
     """
     return text != "" and not text.startswith(TEMPORARY_DIVERGENCE_PREFIX)
 

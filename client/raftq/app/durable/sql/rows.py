@@ -12,7 +12,7 @@ from raftq.client.async_client import now_ms
 from raftq.protocol.errors import RaftqError
 
 ANY_SEQUENCE: Final = 0
-"""An operator sets this to let a later task with the same id use a row."""
+"""An operator sets a row's `sequence` to this, to let a later task with the same id use the row."""
 PRUNE_BATCH_ROWS: Final = 500
 POSTGRESQL_LIMITS: Final = (
     "SELECT set_config('idle_in_transaction_session_timeout', '10s', true), "
@@ -41,7 +41,7 @@ class StepRow(Struct, frozen=True):
     revision: UUID
     """A random value that changes with every write."""
     sequence: int
-    """With `enqueued_at_ms`, this distinguishes the tasks that have had one id."""
+    """The task's sequence number in the cluster; see `TaskIdentity`."""
     enqueued_at_ms: int
     written_at_ms: int
     arguments: str

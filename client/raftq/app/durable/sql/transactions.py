@@ -56,7 +56,7 @@ _ROW_SECONDS_MAX: Final = 30.0
 _PAUSE_SECONDS: Final = 0.01
 _PAUSE_SECONDS_MAX: Final = 1.0
 _random: Final = random.SystemRandom()
-"""Tasks may seed the global generator."""
+"""For jitter. The global generator is not used, because tasks may seed it."""
 
 
 class TransactionInDoubt(RaftqError):
@@ -75,7 +75,7 @@ class SqlStep:
     def __init__(self, database: StepDatabase, function: Callable[..., object]) -> None:
         self.database: Final = database
         self.__wrapped__: Final = function
-        """Its return annotation is the type of the step's value."""
+        """The function's return annotation is the type of the step's value."""
 
     def __call__(self, *_args: object, **_kwargs: object) -> NoReturn:
         raise InvalidStep(
@@ -105,8 +105,8 @@ class Transaction:
     """One call of a SQL step.
 
     Args:
-        perform_step: Runs an ordinary step, which provides the retries and the recording, with
-            another way to call its function.
+        perform_step: Retries and records the step like an ordinary one, but calls its second
+            argument in the place of the step's function.
         encode: Returns the stored form of the step's value.
         idempotency_key: Returns the key of a step, which identifies its row.
     """
@@ -201,7 +201,7 @@ class Transaction:
                 await self._recorder.record_value(self._driver, self._step, committed_value)
         except Exception as error:
             self._fail_attempt_and_raise(error)
-        except BaseException:  # A cancellation must propagate, so only store the attempt's failure.
+        except BaseException:  # A cancellation must propagate. The attempt fails when the run ends.
             unknown_outcome = self._unknown_outcome_error("it was interrupted again")
             self._state.stop_unless_stopped(Stop(unknown_outcome.message, error=unknown_outcome))
             raise
@@ -223,7 +223,7 @@ class Transaction:
             return value_or_error, None
 
         error = value_or_error
-        self._state.raise_if_stopped()
+        self._state.raise_if_stopped()  # The task then receives no failure, so no fence is needed.
         committed_value = await self._fence_and_read_value()
         if committed_value is None:
             return None, error
@@ -343,8 +343,8 @@ class Transaction:
     async def _read_row(self) -> StepRow | None:
         """Return the step's row from the application's database, or None if it has no row yet.
 
-        A newer attempt may have written the row as a fence, to keep this worker from committing.
-        So after reading a fence, abandon the run if this worker has lost its lease.
+        A fence (a row without a value) blocks only the runs that have read an earlier revision. A
+        newer attempt may have written it, so after reading one, check that the lease is still held.
         """
         if self._task_identity is None:  # It is needed to validate the row, and to write one.
             status = await self._read_status_or_abandon_run()
