@@ -77,7 +77,7 @@ class StepDriver:
     async def wait_to_begin(self, operation: DurableOperation) -> None:
         """Hold a new async operation back until the replay has no more records to return.
 
-        In `gather(a(), b())`, if only b has a record, b returns before the function of a starts.
+        In `gather(a(), b())`, if only step b has a record, it returns before step a starts.
         """
         if self.turns is not None and not self.turns.try_begin():
             await self.turns.wait(operation, Turn.BEGIN)

@@ -27,8 +27,8 @@ from raftq.common import started_programs
 step_thread_scope: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
     "raftq_step_thread_scope", default=nullcontext
 )
-"""Entered around a step's function in a thread of the pool. Hooks run in another thread, so one
-that manages thread-local resources sets this."""
+"""Creates a context manager that wraps a step's function in a thread of the pool. Hooks run in
+another thread, so a hook that manages thread-local resources sets this variable."""
 
 _RETRY_SECONDS: Final = 0.02
 """How soon to retry when a function is at a place where it cannot be interrupted."""
@@ -185,7 +185,8 @@ def call(name: str, work: Call, timeout_seconds: float | None) -> object:
     """
     if timeout_seconds is None:
         function, args, kwargs = work
-        # Keep this call out of helpers: the worker can interrupt what `call` calls directly.
+        # Do not move this into a helper: `execution/interrupting.py` lists `call` as a caller of
+        # user code, which lets the worker interrupt the function.
         return function(*args, **kwargs)
     threaded = ThreadedCall(work, user_code_callers=CALLERS)
     finished = threading.Lock()  # It serves as an event: the pool's thread releases it at the end.
@@ -269,7 +270,7 @@ class _Timeout:
     """Cancels a block at a step's timeout, and converts that cancellation into StepTimeout.
 
     `asyncio.timeout` differs between Python versions: some mistake the task's time limit for their
-    own cancellation, and some do not work in an asyncio task that is handling an earlier one.
+    own timeout, and some do not work in an asyncio task that is handling an earlier cancellation.
     """
 
     def __init__(self, name: str, seconds: float | None) -> None:

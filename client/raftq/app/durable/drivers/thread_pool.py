@@ -15,7 +15,7 @@ from raftq.client.transport.forks import after_fork
 _IDLE_SECONDS: Final = 30.0
 """How long a thread waits for another call before it exits."""
 _Work: TypeAlias = Callable[[], Callable[[], None] | None]
-"""Runs in a thread, and may return a callback to call once that thread is available again."""
+"""Runs in a thread. If it returns a callback, the thread calls that after rejoining the pool."""
 _idle_inboxes: Final[deque[SimpleQueue[_Work]]] = deque()
 """The inboxes of the idle threads. The newest is used first, so that surplus threads expire."""
 after_fork(_idle_inboxes.clear)

@@ -1,7 +1,7 @@
 """Logs the signals of a step that the cluster drops because of their automatic idempotency key.
 
-A step that starts over and one that resumes an outbox send identical requests, so raftq cannot know
-whether a dropped signal was a retry or another event. Each one therefore gets its own warning.
+A retried step may resend an event, or send the next one with equal content. The requests are
+identical, so raftq cannot know whether an event was lost, and warns about each dropped signal.
 """
 
 import logging
@@ -40,8 +40,8 @@ class DroppedSignals:
         Args:
             receiver: The id of the task to which the signal was sent.
             name: The name of the signal.
-            is_certain: Whether the cluster has reported that it dropped the signal. Some replies do
-                not report that. Then a drop is possible only if the step may have run before.
+            is_certain: Whether the cluster has reported the drop. False means that the reply does
+                not show it either way, so this warns only if the step may have run before.
         """
         if is_certain or self._may_have_run_before(step):
             fields = {

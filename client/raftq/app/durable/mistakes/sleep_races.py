@@ -1,4 +1,4 @@
-"""Warns about a sleep that races a step. It cannot win, as its timer starts only after the steps.
+"""Warns about a sleep that races a step, and cannot win because its timer starts after the step.
 
 A sleep that overlaps a step is not yet a mistake: `gather` waits for both. The warning needs
 two of these three signs, each of which also occurs alone in correct programs:
@@ -92,16 +92,15 @@ class SleepRaces:
         )
 
     def on_outcome(self, operation: DurableOperation, outcome: Outcome | None) -> None:
-        """Store on each open sleep how another operation has ended, for `sleep_races_step`.
+        """Store on each open sleep how another operation has ended, as evidence for the warning.
 
-        That warning reports a sleep that was meant as a step's timeout. `outcome` is None if the
-        operation was interrupted, which is no evidence for or against the warning.
+        `outcome` is None if the operation was interrupted, which is no evidence either way.
         """
         for sleep in list(self._sleeps_by_asyncio_task.values()):
             if isinstance(outcome, Exception):  # A failure is a valid reason to cancel the sleep.
                 sleep.has_other_operation_failed = True
             elif isinstance(outcome, RecordedStep):
-                if outcome.kind is not StepKind.VALUE:  # So is the end of another wait.
+                if outcome.kind is not StepKind.VALUE:  # Another wait has ended, not a step.
                     sleep.has_other_wait_ended = True
                 elif operation.has_started:  # A step has really run, and was not just replayed.
                     sleep.last_finished_step_name = operation.name

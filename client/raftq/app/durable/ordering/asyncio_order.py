@@ -28,7 +28,7 @@ def _wrap_wait(wait: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `asyncio.wait`, so that `for subtask in done:` has the same order in every replay.
 
     In a durable task, the wrapper also collects what the warnings about timeouts and races need,
-    and ends a loop that keeps waiting after the run has stopped. In a step or any other code, it
+    and ends a loop that keeps waiting while the run is ending. In a step or any other code, it
     returns the result of the original unchanged.
     """
 

@@ -45,7 +45,7 @@ class AsyncioWaits:
         has_timed_out = len(pending) > 0 and (waits_for_all or len(done) == 0)
         if has_timed_out:
             self._has_timed_out_since_last_operation = True
-            self._state.has_asyncio_wait_timed_out = True  # This one lasts for the whole run.
+            self._state.has_asyncio_wait_timed_out = True  # The dry runs of a repair read this.
         elif return_when == asyncio.FIRST_COMPLETED:
             self._sleep_races.on_asyncio_wait_returned(pending)
 
@@ -53,9 +53,9 @@ class AsyncioWaits:
         """Warn if a new step is the first operation to end after an `asyncio.wait` timed out.
 
         The timeout is not recorded, and a replayed step takes no time. In a replay, `asyncio.wait`
-        would therefore return the finished step instead of timing out. The step is only assumed to
-        be one that `asyncio.wait` was waiting for. Nothing is logged if the task has since called
-        an operation, or has waited with a timeout again.
+        would therefore return the finished step instead of timing out. This does not check that
+        `asyncio.wait` was waiting for this step. Nothing is logged if the task has since called an
+        operation, or has waited with a timeout again.
         """
         has_recorded_value_in_this_run = ended.new_record is not None
         if self._has_timed_out_since_last_operation and has_recorded_value_in_this_run:
@@ -66,10 +66,10 @@ class AsyncioWaits:
         self._has_timed_out_since_last_operation = False
 
     def raise_if_looping_after_run_stopped(self, done: Iterable[asyncio.Future[Any]]) -> None:
-        """Raise `Suspended` if the task keeps calling `asyncio.wait` after its run has stopped.
+        """Raise `Suspended` if the task keeps calling `asyncio.wait` while its run is ending.
 
-        In a stopped run, every new operation raises `Suspended`. `asyncio.wait` does not propagate
-        the exceptions of subtasks, so a loop that restarts failed subtasks would never end.
+        Once the run is ending, every new operation raises `Suspended`. `asyncio.wait` does not
+        propagate a subtask's exception, so a loop that restarts failed subtasks would never end.
 
         Args:
             done: The finished subtasks that `asyncio.wait` is about to return.

@@ -11,13 +11,14 @@ _BLOCKING_GAP_SECONDS: Final = 0.002
 
 
 class CallTiming:
-    """Tracks what precedes the task's next call: which outcome, and whether a timer or I/O."""
+    """Tracks the task's latest outcome, and whether a timer or I/O has woken the task since."""
 
     def __init__(self, attempt: DurableAttempt) -> None:
         self._attempt: Final = attempt
         self.highest_returned_position = 0
         """The highest position among the outcomes that the task has received in this run."""
         self._last_call_or_return_at = time.monotonic()
+        # This object is created on first use, and the task may have slept before that.
         has_time_passed = attempt.elapsed_ms > _BLOCKING_GAP_SECONDS * 1_000
         self._timer_or_io_ended_at_run_ms = attempt.elapsed_ms if has_time_passed else None
         """How long the run had lasted when a timer or I/O last woke the task, or None if none has
@@ -30,8 +31,8 @@ class CallTiming:
         note then lets a replay wait for that call before the replay returns outcome 4.
 
         Args:
-            were_all_coroutines_waiting: Whether they were waiting just before this call. No outcome
-                has woken the calling coroutine then, so a timer or I/O must have woken it.
+            were_all_coroutines_waiting: Whether the task was idle just before this call. If so, no
+                outcome has woken the calling coroutine, so a timer or I/O must have.
         """
         # A blocking wait, such as `time.sleep`, shows only as a gap in time.
         has_blocked = now - self._last_call_or_return_at > _BLOCKING_GAP_SECONDS

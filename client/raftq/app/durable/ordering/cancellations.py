@@ -47,10 +47,10 @@ class DeferredCancellations:
         self._cancelled_asyncio_tasks.remove(operation.asyncio_task)
 
     def on_operation_ended(self, recorded_cancellation_moment: CancellationMoment | None) -> None:
-        """Remember which recorded cancellation, if any, an operation has just replayed.
+        """Remember when the original run cancelled the operation that has just ended.
 
-        A cancellation that the original run made at another moment must then be deferred to a later
-        event-loop iteration.
+        The moment is None if that run did not cancel it. Otherwise, cancellations with another
+        recorded moment are deferred to a later event-loop iteration.
         """
         self._moment_of_just_replayed_cancellation = recorded_cancellation_moment
 
@@ -88,7 +88,7 @@ class DeferredCancellations:
         Args:
             error: The cancellation that the operation has just received.
             next_record: The record that is due to return next, if any.
-            is_stalled: Whether the replay itself is delaying the operations.
+            is_stalled: Whether the replay is pausing until the task repeats a call.
         """
         if isinstance(error, TimeLimitExceeded) or self._attempt.is_interrupted:
             return False  # The worker is stopping the task, which must not be delayed.
@@ -114,7 +114,7 @@ class DeferredCancellations:
         """Return whether cancelling an operation right now would change the recorded order.
 
         For example, step a returned in the original run, and then a timeout cancelled step b. In
-        the replay, that timeout expires before a has returned. Cancelling b must then wait for a.
+        the replay, that timeout expires before step a has returned, so the cancellation must wait.
 
         Args:
             cancellation_record: The record of the operation, which the original run cancelled.
@@ -129,7 +129,7 @@ class DeferredCancellations:
         return next_record.is_required  # Another outcome is due first, unless a replay may skip it.
 
     def _would_merge_separate_cancellations(self, cancellation_record: StepRecord) -> bool:
-        """Return whether the task would get two cancellations at once that it once got one by one.
+        """Return whether two originally separate cancellations would reach the task together.
 
         Replayed steps take no time, so two timeouts that expired apart in the original run can
         expire in one event-loop iteration. The task must still handle one before it gets the other.

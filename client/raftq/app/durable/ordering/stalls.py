@@ -20,7 +20,7 @@ from raftq.app.durable.run.state import RunState
 OVERDUE_SECONDS = 5.0
 """The grace period: how much later than in the original run a call or a cancellation may come."""
 _LENIENT_GRACE_SECONDS: Final = 0.25
-"""The same for the calls of a task that is not strict, which may skip records."""
+"""The grace period for the calls of a task that is not strict, which may never repeat them."""
 
 
 class _ExpectedCall(NamedTuple):
@@ -53,7 +53,8 @@ class Stalls:
         self._expected_records: Final = deque(
             record
             for record in cursor.uncalled_required
-            # Waiting would not restore the order that a repair has changed, except after a timer.
+            # A repaired step may hold a semaphore that blocks the calls after it. A replay waits
+            # for such a call only if it followed a timer or I/O.
             if record not in records.reordered_by_repairs or record.note.follows_timer_or_io
         )
         """The records for whose calls the replay may still stall, earliest first."""
@@ -72,32 +73,32 @@ class Stalls:
     # ------------------------------------------------------------ the calls of this run
 
     def on_call(self, operation: DurableOperation) -> None:
-        """Count an operation that the task has just called as open, until `on_return`."""
+        """Track a call until `on_return`, for this run's stalls and for other steps' notes."""
         note = operation.note
         if self._expected_calls_after_timer_or_io:  # Otherwise no stall looks for the name.
             self._called_names.add(operation.name)
-        if not note.is_from_subtask:
+        if not note.is_from_subtask:  # No stall waits for the function while it awaits this call.
             self._operation_count_awaited_by_function += 1
         will_replay_repeat_call = not note.is_nested_or_threaded
         if note.follows_timer_or_io and will_replay_repeat_call:
             self._open_calls_after_timer_or_io[operation] = None  # This is an ordered set.
 
     def on_return(self, operation: DurableOperation) -> None:
-        """Stop counting an operation as open, and restart the time that a stall may last."""
-        # An operation that the end of the run cuts short may get no record. Its call then stays
-        # open, so that the steps that are still running store the call in their notes.
+        """Stop tracking an operation that has ended. The next stall's deadline counts from now."""
+        # If the run is ending, this operation may get no record. Keep its call, so that the steps
+        # that finish later store it in their notes, and a replay still waits for it.
         if not self._state.is_ending:
             self._open_calls_after_timer_or_io.pop(operation, None)
-        if not operation.note.is_from_subtask:
+        if not operation.note.is_from_subtask:  # The task's function can make calls again.
             self._operation_count_awaited_by_function -= 1
         self._last_return_at = time.monotonic()
 
     def store_preceding_open_call_in_note(self, finished: DurableOperation) -> None:
         """Store in a finished step's note the latest open call that followed a timer or I/O.
 
-        For example, while step a runs, a subtask calls step b after `asyncio.sleep(1)`. Then a
-        ends, and the worker crashes. Step b has no record, so only the note of a can make a replay
-        wait for the call of b before it returns a.
+        For example, while step a runs, a subtask calls step b after `asyncio.sleep(1)`. Step a
+        ends, and the worker crashes. Step b has no record, so only step a's note can make a replay
+        wait for the call of step b before step a returns.
         """
         open_call = next(reversed(self._open_calls_after_timer_or_io), None)
         if open_call is None:
@@ -124,8 +125,8 @@ class Stalls:
     def poll_seconds_until_return(self, returning: DurableOperation) -> float:
         """Return how long an outcome must still wait for the task to repeat recorded calls.
 
-        For example, in `gather(a(), b())`, b returned first in the original run. If the replay has
-        called only a so far, the outcome of a must wait for the call of b.
+        For example, in `gather(a(), b())`, step b returned first in the original run. If the replay
+        has called only step a so far, that outcome must wait for the call of step b.
 
         Each poll stops expecting the calls that have been made or are overdue.
         """
@@ -144,7 +145,7 @@ class Stalls:
         """Return how much longer the task may take to repeat a cancellation.
 
         Args:
-            expected_at: When it should come according to its record, by `time.monotonic`.
+            expected_at: The latest `time.monotonic` at which the record predicts the cancellation.
         """
         # The task may have started its timeout only after the latest outcome that it received.
         grace_period_starts_at = max(expected_at, self._last_return_at)
@@ -160,9 +161,9 @@ class Stalls:
         """Return how long a replayed step must wait for calls that were made while it first ran.
 
         For example, step a took 3 s, and a subtask called step b after `asyncio.sleep(1)`. A
-        replayed a takes no time, so it must wait for the call of b to keep that order.
+        replayed step takes no time, so step a must wait for the call of step b to keep that order.
 
-        Each poll stops expecting the calls that need no waiting, or all calls if one is overdue.
+        If a call is overdue, this warns that the order has changed, and stops expecting any others.
         """
         expected_calls = self._expected_calls_after_timer_or_io
         while expected_calls and expected_calls[0].called_after_position < returning.position:
@@ -197,8 +198,8 @@ class Stalls:
     def _stall_seconds_max(self, call: DelayedCall) -> float:
         """Return the longest time that a replay waits for the task to repeat a recorded call.
 
-        A timer or I/O may precede the call, and its duration is not recorded. But if it ended 2 s
-        into the original run, it took at most 2 s. The replay then allows 2 s plus a grace period.
+        The duration of a timer or I/O before the call is not recorded. But a timer that ended 2 s
+        into the original run took at most 2 s, so the replay allows 2 s plus a grace period.
         """
         timer_seconds_max = call.woken_at_run_ms / 1_000
         if self._is_strict:

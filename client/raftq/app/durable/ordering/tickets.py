@@ -34,7 +34,7 @@ class TurnTicket(Struct, eq=False):
     is_cancelled_by_other_outcome: bool = False
     """Whether the task has cancelled it in response to the outcome of another operation."""
     turn: Turn | None = None
-    """What it has last asked to do, if anything."""
+    """The turn that it last asked for, or None before its first request and after its end."""
     wake_up: asyncio.Future[None] | None = None
     """The operation awaits this future for its turn."""
     place_in_return_queue: ReturnPlace | None = None
@@ -47,7 +47,7 @@ class TurnTicket(Struct, eq=False):
         return self.turn is turn and self.wake_up is not None and not self.wake_up.done()
 
     def leave_queues(self) -> None:
-        """Make the queues to begin and to return skip this ticket, whose entries they keep."""
+        """Invalidate this ticket's entries in the begin and return queues, which then skip them."""
         self.turn = None
         self.place_in_return_queue = None
 
@@ -107,5 +107,5 @@ def first_to_suspend(tickets: Collection[TurnTicket]) -> TurnTicket:
     if backoffs_ms:
         longest_ms = max(backoffs_ms.values())
         tickets = [ticket for ticket in backoffs_ms if backoffs_ms[ticket] == longest_ms]
-    # Among the remaining waits, one from before a `CancelRequested` must not block the handler.
+    # The waits of a `CancelRequested` handler go before those that the exception has left open.
     return min(tickets, key=lambda ticket: (ticket.predates_cancel_request, ticket.call_number))

@@ -76,13 +76,13 @@ class Turns:
         self._return_queue: Final = ReturnQueue()
         self._waiting_to_begin: list[TurnTicket] = []
         self._waiting_to_suspend: Final[dict[TurnTicket, None]] = {}
-        """These three hold the tickets that are queued for each kind of turn."""
+        """An ordered set of the waits that are ready to suspend the task."""
 
         self._are_all_coroutines_waiting = False
         """Whether the last check found all of the run's coroutines waiting, and no operation has
         been called or has been given its outcome since."""
         self._is_stalled = False
-        """Whether the replay is holding the next outcome back; see `stalls.py`."""
+        """Whether the replay is pausing until the task repeats a call; see `stalls.py`."""
         self._loop_iteration_count = 0
         """Counts the event-loop iterations in which `_check_for_next_turn` was called."""
         self._scheduled_turn_check: asyncio.Handle | None = None
@@ -149,8 +149,8 @@ class Turns:
     def _continue_open_operations_after(self, ended: DurableOperation) -> None:
         """Schedule the next turn, after an operation has ended while others are still open.
 
-        If `ended` has replayed a cancellation, the operations that the original run cancelled
-        together with `ended` get no separate turns. Their cancellations are delivered right now.
+        If `ended` has replayed a cancellation, the cancellations that originally came together with
+        that one are delivered right now, instead of in separate turns.
         """
         moment = _recorded_cancellation_moment(ended)
         self._deferred_cancellations.on_operation_ended(moment)
@@ -196,8 +196,8 @@ class Turns:
         if is_already_queued:
             return
         if operation.is_new:
-            # The note is about to be recorded. It lets later replays hold this outcome back until
-            # the task has repeated a call that a timer or I/O triggered while the operation ran.
+            # A timer or I/O may have triggered another call while this operation ran. The note,
+            # which is about to be recorded, makes later replays wait for that call.
             self._stalls.store_preceding_open_call_in_note(operation)
         self._return_queue.add(ticket, place=operation.order)
 
@@ -220,7 +220,7 @@ class Turns:
         After False, the operation must call `wait` for its turn.
         """
         if operation.loaded_record is not None and operation.loaded_record.is_cancellation:
-            return False  # The original run cancelled it, so it waits for the replay to do so too.
+            return False  # The original run cancelled it, so it must wait to be cancelled again.
         if not self._has_no_competitor():
             return False
         if self._stalls.poll_seconds_until_return(operation) > 0:
@@ -297,8 +297,8 @@ class Turns:
     def open_waits_except_backoffs(self) -> list[DurableOperation]:
         """Return the sleeps, signal waits and joins that can wake the task, in call order.
 
-        The backoff before a step's next try is left out. If the task has caught `CancelRequested`
-        and waits again to clean up, the waits that are left over from before must not wake it.
+        The backoff before a step's next try is left out. So are the waits from before a
+        `CancelRequested`, if its handler has begun newer ones: they would cut the cleanup short.
         """
         waits = [
             operation
@@ -311,8 +311,8 @@ class Turns:
     def resume_wait(self, operation: DurableOperation) -> None:
         """Let a signal wait return instead of suspending the task, because its signal has arrived.
 
-        The wait gets its place in the order of returns. If the wait is still asleep until its turn
-        to suspend the task, it is woken, so that it finds the signal.
+        The wait gets its place in the order of returns. If it is still queued to suspend the task,
+        it is woken, so that it finds the signal.
         """
         self.queue_for_return(operation)
         ticket = self._tickets[operation]
@@ -334,7 +334,7 @@ class Turns:
     def _schedule_turn_check(self, delay_seconds: float = 0.0) -> None:
         """Call `_check_for_next_turn` in the next event-loop iteration, or after a delay."""
         self._unschedule_turn_check()
-        # `IdleDetector` takes any callback with this run's context variables for a ready coroutine.
+        # With this run's context variables, the check would look like task code to `IdleDetector`.
         empty_context = contextvars.Context()
         if delay_seconds > 0:
             self._scheduled_turn_check = self._loop.call_later(
@@ -396,7 +396,7 @@ class Turns:
         self._is_stalled = stall_seconds > 0
         if self._is_stalled:
             self._schedule_turn_check(stall_seconds)
-        # A new step is queued, but not ready to return, while its value is still being recorded.
+        # The first in the queue is not waiting for its turn yet if its value is being recorded.
         elif next_to_return is not None and next_to_return.is_waiting_for(Turn.RETURN):
             self._wake_with_outcome(next_to_return)
         elif self._waiting_to_begin:
@@ -435,7 +435,7 @@ class Turns:
         for ticket in beginning:
             if ticket.is_waiting_for(Turn.BEGIN):  # Otherwise it has been cancelled meanwhile.
                 self._wake_without_outcome(ticket)
-        # With several open operations, one may still be queued. An extra check is harmless.
+        # Another open operation may still need a turn. If none does, the extra check is harmless.
         has_several_open_operations = len(self._tickets) > 1
         if has_several_open_operations or len(self._waiting_to_suspend) > 0:
             self._schedule_turn_check()
@@ -468,7 +468,7 @@ class Turns:
         """Wake an operation, so that the task receives its value, failure or cancellation."""
         if self._are_all_coroutines_waiting:  # The event loop has queued only other tasks' work.
             self._idle_detector.skip_queued_callbacks_in_next_check()
-        # A replayed cancellation has the position of the preceding outcome here, not its own.
+        # This is the operation's position, or for a replayed cancellation, the preceding outcome's.
         received_position, _ = ticket.operation.order
         self._on_coroutine_resumed(received_position)
         self._wake_or_deliver_deferred_cancellation(ticket)
