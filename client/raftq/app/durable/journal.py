@@ -246,6 +246,8 @@ class StepJournal:
     async def _start_repair_if_requested(self, stored: StepList) -> StepList:
         """Make this a dry run if `raftq task repair` is pending, and return the records to replay.
 
+        In a repair's second dry run, those records show the failed steps as still running.
+
         Raises:
             InvalidStep: A repair is pending, but the task is not an `@app.durable`.
         """
@@ -303,8 +305,8 @@ class StepJournal:
             error: What the function has raised, if anything.
 
         Raises:
-            Exception: The error that stopped the run, such as a codec's failure. Or else an error
-                of raftq's own that a strict task has received, even if it has caught it.
+            Exception: The error that stopped the run, such as a codec's failure, or a fatal error
+                of raftq's own, such as a divergence, that the function has caught.
         """
         if self._repair.is_dry_run:
             was_cancelled_only_by_dry_run = self._repair.uncancel_function()
@@ -343,7 +345,7 @@ class StepJournal:
         )
 
     def release(self) -> None:
-        """Drop the references to the task's frames, once its outcome has been formatted."""
+        """Break the cycles through the task's frames and context, once its outcome is formatted."""
         stop_error = self.state.stop.error if self.state.stop else None
         drop_tracebacks(
             [self.state.fatal_error, stop_error, *self._signal_values.errors_by_wait_name.values()]

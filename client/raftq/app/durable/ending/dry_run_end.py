@@ -1,4 +1,7 @@
-"""Ends a dry run of a repair: requeues the task for the next stage, or lets it die again."""
+"""Ends a dry run of a repair: requeues the task for its next run, or lets it die again.
+
+Read `repair/dry_run.py` first, which explains the two dry runs with an example.
+"""
 
 from typing import Final
 
@@ -20,7 +23,7 @@ from raftq.protocol.repairs import NOT_REPAIRED
 
 
 class DryRunEnd:
-    """Ends a run of `raftq task repair` that has only replayed records."""
+    """Evaluates a dry run, and continues, postpones or rejects the repair."""
 
     def __init__(
         self,
@@ -51,7 +54,8 @@ class DryRunEnd:
         """
         if self._attempt.is_lost_or_stopping:
             self._state.abandon_and_raise("the worker has stopped the attempt")
-        has_stopped_in_time = self._state.stop is not None  # A dry run normally ends with a stop.
+        # A stopped replay, such as one that has reached a new operation, needs no more time.
+        has_stopped_in_time = self._state.stop is not None
         if self._attempt.is_past_time_limit and not has_stopped_in_time:
             reason = "its replay has reached the task's timeout"
             self._reject_repair(reason, should_advise_retry=False)
@@ -77,14 +81,14 @@ class DryRunEnd:
         has_unrelated_stop = self._state.stop not in (None, END_OF_DRY_RUN)
         if has_unrelated_stop:
             return True
-        # While failures are hidden from the task, a fatal error shows that it depends on them. In
-        # the baseline dry run, which hides nothing, the error has nothing to do with the repair.
+        # The first dry run replays the real records, so an ordinary run would have its fatal error
+        # too. In the second, hiding the failures may have caused the error, which is a result.
         return self._repair.is_baseline_dry_run and self._state.fatal_error is not None
 
     def _postpone_or_drop_repair(self, error: BaseException | None) -> None:
         """After an inconclusive dry run, drop the repair unless the task's next run can repeat it.
 
-        It can if the task is only suspended or requeued, for example to wait for newer code.
+        A stopped run, such as one that waits for newer code, leaves the repair pending.
         """
         stop = self._final_stops.suspend_requeue_or_cancel_if_needed(error)
         if stop is None:
@@ -92,7 +96,7 @@ class DryRunEnd:
 
     def _advance_repair(self, error: BaseException | None) -> None:
         """Continue or reject the repair, after one of its two dry runs has reached its end."""
-        # Do not show operators that operations have changed their order: a dry run has no effects.
+        # A dry run has no effects, so a changed order of its calls is not reported to operators.
         self._state.changed_order_message = None
         if self._repair.is_baseline_dry_run:
             self._finish_baseline_dry_run(error)
@@ -111,6 +115,7 @@ class DryRunEnd:
             subtask_ending_failures=self._escapes.recorded_failures_of_subtasks(),
             calls=calls,
         )
+        # `raftq task retry` replays the same records, and would begin what this dry run did not.
         would_plain_retry_begin_a_step = len(calls.names_about_to_begin) > 0
         if not choice.positions_to_withdraw:
             reason = "no recorded failure has ended it"
@@ -133,8 +138,8 @@ class DryRunEnd:
     def _finish_dry_run_with_failures_hidden(self) -> None:
         """Let the failed steps run again, or reject the repair if the task has acted on a failure.
 
-        This dry run has replayed the task as if those steps were still running. If the task has
-        left out a call, such as a refund, that call depended on a failure.
+        This second dry run has replayed the task as if those steps were still running. If the task
+        has left out a call, such as a refund, that call depended on a failure.
         """
         progress = self._repair_request.progress
         dependent_calls = DependentCalls(
@@ -146,8 +151,8 @@ class DryRunEnd:
             baseline_name_digests=progress.baseline_name_digests,
         )
         reason_to_reject = dependent_calls.reason_to_reject_repair()
-        # The altered records may have caused a fatal error or a divergence. Neither must be stored
-        # or end the task.
+        # Hiding the failures may have caused a fatal error or a divergence. The real records have
+        # not, so neither may be stored or end the task.
         self._state.fatal_error = None
         self._state.divergence = None
         if reason_to_reject is None:
@@ -158,7 +163,7 @@ class DryRunEnd:
             )
 
     def _reject_repair(self, reason: str, *, should_advise_retry: bool) -> None:
-        """Let the task die again, with an error that explains why it was not repaired.
+        """Give up the repair, and let the task die again with an error that explains why.
 
         Args:
             should_advise_retry: Whether `raftq task retry` would begin a step, and so help.

@@ -79,7 +79,7 @@ class Escapes:
         """If a step has failed with the run's fatal error, record that for operators to see."""
         for failure in self._failures.held():
             if failure.error is fatal_error:
-                self._outbox.record_as_started(failure.stored)
+                self._outbox.record_as_started(failure.stored)  # No replay may raise a fatal error.
 
     def warn_if_handled_step_runs_again(self, verdict: Verdict) -> None:
         """Warn if the retry runs a step again, although the task has acted on its failure.
@@ -116,7 +116,7 @@ class Escapes:
         return None
 
     def _name_of_failed_step_in_subtask(self, verdict: Verdict) -> str | None:
-        """Return the first failed step that has ended a subtask, if no step ended the attempt.
+        """Return the first failed step that has ended a subtask, unless a step ended the attempt.
 
         For example, `gather(…, return_exceptions=True)` returned the failure of "pay", and the task
         then raised an error of its own. The user may expect the retry to run "pay" again.
@@ -128,7 +128,7 @@ class Escapes:
         return failures[0].stored.name if failures else None
 
     def _repair_advice(self) -> str:
-        """Return how an operator can run a recorded failure's step again, or why that cannot be."""
+        """Return how an operator can run a failed step again, or why that is impossible."""
         task_id = self._attempt.task_id
         if (name := self._name_of_unrepairable_step()) is not None:
             return (
@@ -159,7 +159,7 @@ class Escapes:
 
 
 def _is_started_top_level_durable_step(failure: StepFailure) -> bool:
-    """Return whether a failure is that of a started step of an `@app.durable`, outside others."""
+    """Return whether a failure is from a top-level step of an `@app.durable` that has started."""
     if failure.note.is_nested_or_threaded:
         return False  # A replay may skip a call from inside another step, or from another thread.
     return failure.note.is_step_of_durable_task and failure.operation.has_started

@@ -1,4 +1,4 @@
-"""Replaces the failure of a function with a stop, where a retry of the attempt would not help."""
+"""Suspends, requeues or cancels a task instead of failing it, where a retry would not help."""
 
 from typing import Final
 
@@ -34,7 +34,7 @@ class FinalStops:
             error: What the task's function has raised, or None if it has returned.
 
         Returns:
-            The run's stop, which may be an earlier one. With None, the run returns or fails.
+            The run's stop, which may be an earlier one. None if the run simply succeeds or fails.
         """
         is_stopped_or_interrupted = self._state.stop is not None or is_interrupt(error)
         if not is_stopped_or_interrupted and self._attempt.is_strict:
@@ -52,7 +52,7 @@ class FinalStops:
             error: What the task's function has raised, or None if it has returned.
         """
         self._store_missing_class_name_if_any(error)
-        # If the task is already waiting for a class, an earlier run has ruled out the alternatives.
+        # A task that already waits for a class has ruled out other branches and newer code.
         if not self._missing_classes.is_already_waiting_for_class:
             self._newer_code.try_branches_or_suspend_if_replay_failed(error)
         if self._state.stop is None:

@@ -50,12 +50,13 @@ class ReturnChecks:
             self._store_problem_if_unfinished_step_was_skipped()
 
     def send_withheld_feed_items(self) -> None:
-        """Send the items that a replay has emitted after its last recorded call, once it returns.
+        """After the function has returned, send the items emitted since its last recorded call.
 
-        A replay withholds its items, because an earlier run has probably sent them. No recorded
+        A replay withholds feed items, because an earlier run has probably sent them. No recorded
         call has followed these items, so they count as new.
         """
         has_feed = self._feed.writer is not None
+        # After a stop or a fatal error the replay may be incomplete, so its items may be repeats.
         if has_feed and not self._state.is_ending:
             self._feed.end_replay(self._calls.open_operations)
 
@@ -68,7 +69,7 @@ class ReturnChecks:
             diverge_if_records_skipped(self._state, self._cursor, event="returned")
 
     def _store_problem_if_unfinished_step_was_skipped(self) -> None:
-        """Store a fatal error or a stop if the task has returned without an unfinished step.
+        """Store a fatal error or a stop if the task has returned and skipped an unfinished step.
 
         An earlier run has started that step, so it may have had an effect.
         """

@@ -31,7 +31,7 @@ class RunEnd:
     """Finishes the open operations of a run, sends its last records, and chooses its outcome.
 
     Args:
-        dry_run: Replaces the final checks in a dry run of `raftq task repair`, and is else None.
+        dry_run: Replaces the final checks in a dry run of `raftq task repair`. Otherwise None.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class RunEnd:
     def _must_act_as_if_crashed(self) -> bool:
         """Return whether the run must send nothing more, for example after losing its lease."""
         stop = self._state.stop
-        # With an error, such as a codec's, an abandoned run still has its lease, and reports that.
+        # A run that an error has abandoned, such as a codec's, keeps its lease and may still send.
         is_abandoned_without_error = stop is not None and stop.is_abandoned and stop.error is None
         return self._attempt.is_lost_or_stopping or is_abandoned_without_error
 
@@ -172,6 +172,7 @@ class RunEnd:
         self._escapes.warn_if_handled_step_runs_again(verdict)
         self._escapes.explain_if_step_stays_failed(verdict, error)
         self._escapes.withdraw_failures(verdict)
+        # These records are for `run.patched`, which only an `@app.durable` may call.
         if self._attempt.is_strict:
             self._escapes.record_start_of_unrecorded_steps(verdict)
 

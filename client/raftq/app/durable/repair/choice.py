@@ -1,4 +1,4 @@
-"""The result of a repair's baseline dry run: which failed steps should run again."""
+"""Evaluates the first dry run of a repair: chooses the failed steps that should run again."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -11,7 +11,7 @@ class FailureChoice(NamedTuple):
     """The recorded failures that a repair has chosen, by their positions."""
 
     positions_to_hide: list[int]
-    """The failures that the next dry run replays as if their steps were still running."""
+    """The failures that the second dry run replays as if their steps were still running."""
     positions_to_withdraw: list[int]
     """The failures whose steps run again, if no call depends on a hidden failure."""
 
@@ -22,10 +22,11 @@ def choose_failures(
     subtask_ending_failures: Sequence[StepFailure],
     calls: ObservedCalls,
 ) -> FailureChoice:
-    """Choose the failures that a repair hides in its next dry run, and those that it withdraws.
+    """Choose the failures to hide in the second dry run, and those whose steps then run again.
 
     In `gather(ship(), bill())`, both steps fail, but only "ship" ends the task. "ship" is then the
-    cause, and "bill" is its sibling. The causes are always hidden and withdrawn.
+    *cause*. "bill" ends only a subtask, and is a *sibling*. A cause is always in both lists. For a
+    sibling, that depends on whether it failed, and was called, before or after the cause's call.
     """
     causes = [
         failure for failure in task_ending_failures if _is_replayed_and_not_retried(failure, calls)
@@ -35,7 +36,8 @@ def choose_failures(
         for failure in dict.fromkeys(subtask_ending_failures)  # Without duplicates, in order.
         if failure not in causes and _is_unhandled_in_its_subtask(failure, calls)
     ]
-    # If no step has ended the task directly, the last sibling counts as the cause.
+    # There may be no cause, for example if the task raised its own error after
+    # `gather(…, return_exceptions=True)`. The call of the last sibling is then used instead.
     cause_called_at = _position_at_first_call(causes or siblings[-1:])
     failures_to_hide = causes + _siblings_to_hide(siblings, cause_called_at)
     failures_to_withdraw = causes + _siblings_to_withdraw(siblings, cause_called_at)
@@ -62,18 +64,15 @@ def _is_unhandled_in_its_subtask(failure: StepFailure, calls: ObservedCalls) -> 
 
 
 def _position_at_first_call(failures: Sequence[StepFailure]) -> int:
-    """Return the position that the task had reached when it called the first of these steps."""
+    """Return the position of the last outcome received before any of these steps was called."""
     return min([failure.note.called_after_position for failure in failures], default=0)
 
 
 def _siblings_to_hide(siblings: Sequence[StepFailure], cause_called_at: int) -> list[StepFailure]:
-    """Return the failures that arrived after the call of the step that has ended the task.
+    """Return the siblings that failed after the call of the step that ended the task.
 
-    A repair's dry run hides all of them together, because any one may be enough to cause a refund.
-
-    Args:
-        siblings: The failures that have ended only a subtask.
-        cause_called_at: The position that the task had reached when it called that step.
+    They are hidden together, because any one of them may be enough to cause a refund. An earlier
+    failure stays visible, because the task may need it to reach that step at all.
     """
     return [failure for failure in siblings if failure.stored.position > cause_called_at]
 
@@ -81,15 +80,10 @@ def _siblings_to_hide(siblings: Sequence[StepFailure], cause_called_at: int) -> 
 def _siblings_to_withdraw(
     siblings: Sequence[StepFailure], cause_called_at: int
 ) -> list[StepFailure]:
-    """Return the failures of steps that were called no earlier than the step that ended the task.
+    """Return the siblings that were called no earlier than the step that ended the task.
 
     A repair runs these steps again. An earlier step must stay failed, because the task has
     continued without it and may have replaced it, for example by asking a second courier.
-
-    Args:
-        siblings: The failures that have ended only a subtask.
-        cause_called_at: The position that the task had reached when it called the step that ended
-            the task.
     """
     return [
         failure for failure in siblings if failure.note.called_after_position >= cause_called_at

@@ -1,4 +1,4 @@
-"""The result of a repair's dry run without the failures: whether any call has depended on them.
+"""Evaluates the second dry run of a repair: finds the calls that depend on the chosen failures.
 
 A call depends on them if the task makes it when it receives the failures, and does not make it
 while their steps seem to be running. A refund is such a call, so it must prevent the repair.
@@ -20,8 +20,9 @@ class DependentCalls:
 
     Args:
         hidden_failures: The failures whose steps seemed to be still running, oldest first.
-        calls: What the task has called without those failures.
-        baseline_name_digests: The digests of the names that it called with those failures.
+        calls: What the task has called in this second dry run.
+        baseline_name_digests: The digests of the names that the task called in the first dry run,
+            in which it received those failures.
     """
 
     def __init__(
@@ -60,7 +61,8 @@ class DependentCalls:
         if self._has_taken_another_path():
             how = f" ({self._state.divergence})" if self._state.divergence else ""
             return f"it has acted on {cause}, and may have undone work{how}"
-        if self._state.has_asyncio_wait_timed_out:  # The task may treat a timeout like a failure.
+        # A task may refund after a timeout as it does after a failure, and then omits no call.
+        if self._state.has_asyncio_wait_timed_out:
             return f"a timeout of asyncio.wait can hide a step that has acted on {cause}"
         return None
 
@@ -89,7 +91,7 @@ class DependentCalls:
         """
         if self._records_after_failures:
             return False
-        # The dry run treats the failed step as unfinished, so that step is itself about to begin.
+        # A hidden failure's step is itself about to begin, so one name means no other operation.
         return len(self._calls.names_about_to_begin) == 1
 
     def _has_taken_another_path(self) -> bool:

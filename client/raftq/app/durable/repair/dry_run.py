@@ -1,14 +1,14 @@
 """The dry runs of `raftq task repair`, which runs only the failed steps of a dead task again.
 
-A failure is withdrawn only if the task makes all of its calls without it. Two dry runs show that.
-Each one stops before any new operation begins, and requeues the task:
+Suppose that "ship" has failed. Running it again is safe unless the task has acted on that failure,
+for example with a refund. Two dry runs find that out. Each replays the task, stops before any new
+operation begins, and requeues the task:
 
-1. The *baseline dry run* replays the records as they are. It collects the task's calls, including
-   those that a crash has left without a record, and chooses the failures to withdraw (`choice.py`).
-2. The *dry run without the failures* hides them: it replays the task as if their steps were still
-   running. A call that is now missing, such as a refund, depended on a failure, so the repair is
-   rejected (`dependent_calls.py`). Concurrent failures are hidden together, because any one of them
-   may be enough to cause that call.
+1. The first, or *baseline*, dry run replays the records as they are. It stores which calls the task
+   makes, even those without a record, and chooses the failures to repair (`choice.py`).
+2. The second dry run *hides* those failures: it replays the task as if "ship" were still running.
+   If a call such as the refund is now missing, the repair is rejected (`dependent_calls.py`).
+   Otherwise the repair *withdraws* the failures, so that the next run calls "ship" again.
 
 After a successful repair, the task is in the state of one whose worker died in these steps.
 """
@@ -73,7 +73,7 @@ class Repair:
         self.observed_calls.add(operation)
 
     def end_dry_run(self, open_operations: Iterable[DurableOperation]) -> NoReturn:
-        """End the dry run by raising `Suspended`, because a new operation is about to begin."""
+        """Note which new operations are about to begin, and raise `Suspended` before any does."""
         new_names = {operation.name for operation in open_operations if operation.is_new}
         self.observed_calls.names_about_to_begin = new_names
         if self._attempt.is_async:
@@ -85,12 +85,12 @@ class Repair:
         self._state.stop_and_raise(END_OF_DRY_RUN)
 
     def _cancel_unless_ended(self, function_task: asyncio.Task[Any]) -> None:
-        """Cancel the task's function if it is still running after the end of its dry run."""
+        """Cancel the task's function if the `Suspended` that ends a dry run has not reached it."""
         if not self._state.has_function_ended and function_task.cancel():
-            self._cancelled_function_task = function_task  # It must be uncancelled afterwards.
+            self._cancelled_function_task = function_task  # For `uncancel_function`.
 
     def uncancel_function(self) -> bool:
-        """Undo the `cancel()` with which a dry run has ended an async task's function, if it has.
+        """Undo any `cancel()` by the dry run, so that it is not mistaken for an interrupt.
 
         Returns:
             True if the dry run has cancelled the function, and nothing else has. False if the dry

@@ -28,7 +28,7 @@ class ObservedCalls:
         return self._last_by_asyncio_task[task]
 
     def name_digests(self) -> list[int]:
-        """Return a digest of each name that was called, which is small enough to be stored."""
+        """Return a short digest of each called name, to store for the second dry run."""
         return [crc32(name.encode()) for name in self._last_by_name]
 
     def release(self) -> None:

@@ -1,7 +1,7 @@
 """An operator's pending request for a repair, and how far its two dry runs have got.
 
-The request is a signal that stays unread. Its progress is stored in the note of the task's first
-failure that a replay raises, because a failure is the only kind of record that can be replaced.
+The request is a signal that no wait ever takes. Each dry run is a separate run, so the progress
+must be stored. It goes into the note of a failure, the only kind of record that can be replaced.
 """
 
 from functools import cached_property
@@ -30,7 +30,7 @@ async def pending_repair(
     if saved_progress is None or saved_progress.request != request:
         return RepairProgress(request)  # No run has worked on this request yet.
     if not saved_progress.has_chosen_failures:
-        return None  # An earlier run has dropped the repair, by saving it without any failures.
+        return None  # An earlier run has given up this repair, with `RepairRequest.drop`.
     return saved_progress
 
 
@@ -55,10 +55,7 @@ async def _read_unexpired_request(
 
 
 def _load_progress(stored: StepList) -> RepairProgress | None:
-    """Return the progress that a dry run of a repair has saved, if any has.
-
-    It is in the note of the first replayed failure, because only a failure can be replaced.
-    """
+    """Return the progress that `RepairRequest.save_progress` has stored, or None."""
     first_failure = _first_replayed_failure(stored)
     return None if first_failure is None else notes.decode(first_failure.note).repair
 
@@ -71,8 +68,8 @@ def _first_replayed_failure(stored: StepList) -> FailedStep | None:
 class RepairRequest:
     """A pending repair, with the records that it applies to.
 
-    The baseline dry run chooses some failures. The next dry run *hides* them, which means that it
-    replays the task as if their steps were still running.
+    The first dry run hides nothing, and chooses some failures. The second *hides* them, which means
+    that it replays the task as if their steps were still running.
 
     Args:
         stored: The task's records, with all of their failures.
@@ -110,8 +107,8 @@ class RepairRequest:
     def _as_withdrawn(self, failure: FailedStep) -> FailedStep:
         """Return a copy of a failure that no replay raises, so that its step looks unfinished."""
         note = notes.decode(failure.note)
-        # While the step is unfinished it may hold a semaphore, and so delay other calls. The replay
-        # must therefore accept another order of all calls that were recorded after the failure.
+        # The calls recorded after the failure may now come in another order. For example, the step
+        # keeps a slot of the task's own semaphore, which its failure had freed for another call.
         note.reordered_until_position = self._last_position_before_repair
         return structs.replace(failure, is_replayed=False, note=notes.encode(note))
 
@@ -125,7 +122,7 @@ class RepairRequest:
             )
 
     def _failures_to_withdraw(self) -> list[FailedStep]:
-        """Return the failures whose steps the baseline dry run has chosen to run again.
+        """Return the failures whose steps the first dry run has chosen to run again.
 
         They are among the hidden failures. The steps of the other hidden failures stay failed.
         """
@@ -133,7 +130,7 @@ class RepairRequest:
         return [failure for failure in self.hidden_failures() if failure.position in positions]
 
     def drop(self) -> None:
-        """Give up the repair. A saved progress without any failures makes later runs ignore it."""
+        """Give up the repair. Its signal stays, so save an empty progress that marks it as used."""
         self.save_progress(RepairProgress(self.progress.request))
 
     def save_progress(self, progress: RepairProgress) -> None:
