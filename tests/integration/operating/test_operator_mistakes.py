@@ -243,6 +243,8 @@ def test_a_cluster_time_that_is_a_day_ahead_is_reported_and_reset(tmp_path):
     cluster.program = ("-c", MAIN)
     with cluster:
         wait_until(lambda: "`raftq cluster reset-time`" in run(cluster, "doctor", None))
+        # Just after the start, the two followers may not have connected to each other yet.
+        wait_until(lambda: "cannot reach each other" not in run(cluster, "doctor", None))
         assert b"\nraftq_time_ahead_seconds 86" in cluster.wait_leader().get("/metrics")[1]
         run(cluster, "cluster reset-time")
         assert "all is well" in run(cluster, "doctor")
