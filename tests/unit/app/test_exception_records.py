@@ -495,3 +495,20 @@ def test_an_exit_stack_can_follow_a_context_that_was_not_stored():
 def test_an_unreadable_record_is_reported(record):
     with pytest.raises(Lacking):
         rebuild(record, stop)
+
+
+def test_a_deeply_nested_group_is_rebuilt_within_the_recursion_limit():
+    group = ValueError("innermost")
+    for _ in range(250):
+        group = ExceptionGroup("nested", [group])
+    record = record_of(group)
+
+    def rebuild_below(frames):
+        if frames:
+            return rebuild_below(frames - 1)
+        return rebuild(record, on_unstored=pytest.fail, on_missing_class=pytest.fail)
+
+    rebuilt = rebuild_below(500)
+    for _ in range(250):
+        (rebuilt,) = rebuilt.exceptions
+    assert isinstance(rebuilt, ValueError)  # A record omits the message at this depth.

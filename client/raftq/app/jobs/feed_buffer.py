@@ -153,7 +153,7 @@ class FeedBuffer:
 
         This is idempotent, so it can be retried.
         """
-        end_offset = self.last_offset  # Entries that are added meanwhile must not prolong the loop.
+        end_offset = self.last_offset  # Entries that are added meanwhile must not extend the loop.
         while self.confirmed_offset < end_offset and (pending := self.next_batch()) is not None:
             (reply,) = await client.emit([pending.batch])
             if (error := self.apply_reply(reply, pending.last_offset)) is not None:

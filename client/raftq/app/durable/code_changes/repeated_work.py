@@ -1,7 +1,7 @@
 """Keeps changed code from repeating or replacing work that other code has done or tried.
 
 A replay may skip and reorder the records of older code, which has a lower `version=`, so only these
-checks apply to them. A new operation is *inserted* if older code has already begun later steps.
+checks apply to them. A new operation is *inserted* if older code has already started later steps.
 """
 
 from typing import Final

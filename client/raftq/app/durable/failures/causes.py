@@ -31,7 +31,7 @@ class UngroupedError(NamedTuple):
 
 
 def ungroup(error: BaseException) -> Iterator[UngroupedError]:
-    """Yield each member of an exception group at any depth, or `error` itself if it is no group."""
+    """Yield each member of an exception group at any depth, or `error` itself if not a group."""
     for member, *enclosing_groups in paths(error):
         yield UngroupedError(member, enclosing_groups)
 

@@ -47,20 +47,7 @@ def read_error(error: stored_format.Error, path: ValuePath) -> BaseException:
         Exception: The exception cannot be rebuilt.
     """
     classes = _loaded_classes(error.mro, path)
-    parts = _read_parts(error, path)
-    missing_class_attributes = _attributes_that_loaded_classes_lack(classes, parts)
-    # If several loaded classes have the recorded name, only a substitute can inherit from them all.
-    is_ambiguous = len(classes.bases) != 1
-    if classes.real_class is not None and not is_ambiguous and not missing_class_attributes:
-        rebuilt = parts.rebuild_if_identical(classes.real_class)
-        if rebuilt is not None:
-            return rebuilt
-    return parts.rebuild_with_substitute_class(classes, missing_class_attributes)
-
-
-def _read_parts(error: stored_format.Error, path: ValuePath) -> _ErrorParts:
-    """Rebuild the values that a stored exception refers to, but not yet the exception itself."""
-    return _ErrorParts(
+    parts = _ErrorParts(
         error,
         path,
         attributes=_read_error_attributes(error, path),
@@ -71,6 +58,14 @@ def _read_parts(error: stored_format.Error, path: ValuePath) -> _ErrorParts:
         ],
         pydantic_errors=_read_value(error.pydantic_errors, path.extended(".errors")),
     )
+    missing_class_attributes = _attributes_that_loaded_classes_lack(classes, parts)
+    # If several loaded classes have the recorded name, only a substitute can inherit from them all.
+    is_ambiguous = len(classes.bases) != 1
+    if classes.real_class is not None and not is_ambiguous and not missing_class_attributes:
+        rebuilt = parts.rebuild_if_identical(classes.real_class)
+        if rebuilt is not None:
+            return rebuilt
+    return parts.rebuild_with_substitute_class(classes, missing_class_attributes)
 
 
 def _attributes_that_loaded_classes_lack(
