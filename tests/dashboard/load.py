@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from statistics import median
 
-from tests.peers.brokers import rate
+from tests.peers.measuring import saturate
 from tests.support.real_nodes.nodes import call
 
 from raftq.client import AsyncClient
@@ -35,10 +35,12 @@ async def main(leader):
     async def with_pages(count):
         async with asyncio.TaskGroup() as group:
             pages = [group.create_task(page(leader, number)) for number in range(count)]
-            found = sum([await rate(lambda x: client.enqueue("q", x[0]), 32, 64) for _ in range(2)])
+            tasks, seconds = await saturate(
+                lambda payloads: client.enqueue("q", payloads[0]), 3, callers=32, size=64
+            )
             for each in pages:
                 each.cancel()
-        return found
+        return tasks / seconds
 
     async with AsyncClient(leader.native) as client:
         kept = [await with_pages(10) / await with_pages(0) for _ in range(ROUNDS)]

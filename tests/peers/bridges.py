@@ -1,67 +1,62 @@
-"""A Celery app whose broker is also its result backend.
+"""A Celery app whose broker is also its result backend. Running this measures one round."""
 
-Running it measures one round of the part `sends` or `drains`.
-"""
-
-import json
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from celery import Celery
-from tests.peers.measuring import Progress, Setup, latencies, time_calls
+from tests.peers.backlogs import Backlog
+from tests.peers.measuring import Setup, Tally, time_calls
 from tests.peers.processes import process
+from tests.peers.slices import report, slices, wait_for_turn
 
 SETUP = Setup.from_environment()
 URL = SETUP.address if "://" in SETUP.address else f"raftq://{SETUP.address}"
-PROGRESS = Progress(Path(SETUP.directory), every=50)
-BACKLOG = max(int(1_500 * SETUP.seconds), 300)
+BACKLOG = Backlog(Path(SETUP.directory), SETUP.scaled(400))
 app = Celery(broker=URL, backend=URL)
 
 
 @app.task(name="small")
 def small(number):
-    PROGRESS.record(number)
+    BACKLOG.record(number)
 
 
-def fill(ignore_result):
+def fill(tally, has_results, numbers):
     def send(number):
-        small.apply_async([number], ignore_result=ignore_result)
+        small.apply_async([number], ignore_result=not has_results)
 
-    began = time.monotonic()
+    began_at = time.monotonic()
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(send, range(BACKLOG)))
-    return BACKLOG / (time.monotonic() - began)
+        list(pool.map(send, numbers))
+    if has_results:
+        tally.add("sent by 8 threads, for results /s", len(numbers), time.monotonic() - began_at)
 
 
-def drain(processes):
-    PROGRESS.reset()
-    worker = ["celery", "-A", "tests.peers.bridges", "worker", "--concurrency", processes]
-    with process(PROGRESS.directory, sys.executable, "-m", *worker):
-        rate = PROGRESS.wait_for_rate(BACKLOG)
-    app.control.purge()
-    return rate
+def drain(tally, processes, *, has_results):
+    row = f"drained by {processes} processes{', with results' * has_results} /s"
+    command = ["celery", "-A", "tests.peers.bridges", "worker", "--concurrency", processes]
+    wait_for_turn()  # Starting the worker must not disturb another program's slice.
+    with process(BACKLOG.directory, sys.executable, "-m", *command) as worker:
+        send = partial(fill, tally, has_results)
+        for tasks, seconds in BACKLOG.drains(worker.pid, send, SETUP.long_slices):
+            tally.add(row, tasks, seconds)
 
 
-def sends():
-    durations = time_calls(lambda: small.apply_async([1], ignore_result=True), 1.5 * SETUP.seconds)
-    return {
-        "sent by one thread /s": len(durations) / sum(durations),
-        **latencies("sent by one thread", durations),
-    }
-
-
-def drains():
-    fill(ignore_result=True)
-    figures = {
-        "drained by 2 processes /s": drain(2),
-        "sent by 8 threads, for results /s": fill(ignore_result=False),
-        "drained by 2 processes, with results /s": drain(2),
-    }
-    fill(ignore_result=False)
-    return figures | {"drained by 8 processes, with results /s": drain(8)}
+def measure():
+    tally = Tally()
+    send = partial(small.apply_async, [1], queue="unserved", ignore_result=True)
+    send()
+    for _ in slices(SETUP.slices):
+        durations = time_calls(send, SETUP.seconds)
+        tally.add("sent by one thread /s", len(durations), sum(durations))
+        tally.add_durations("sent by one thread", durations)
+    drain(tally, 2, has_results=False)
+    drain(tally, 2, has_results=True)
+    drain(tally, 8, has_results=True)
+    return tally.rows()
 
 
 if __name__ == "__main__":
-    print(json.dumps({"sends": sends, "drains": drains}[SETUP.part]()))
+    report(measure())

@@ -1,16 +1,23 @@
 """The same calls to the leader of each replicated broker. Running this measures one round."""
 
 import asyncio
-import json
+import math
 import os
 import time
 from contextlib import asynccontextmanager, suppress
 
-from tests.peers.measuring import Setup, latencies
+from tests.peers.measuring import Setup, Tally, saturate
+from tests.peers.slices import aslices, report
 
 RATE = 200
 WARM_UP_CALLS = 40
 """The first calls are not counted, because a fresh server still loads code and opens files."""
+LOADS = {
+    "enqueue, one caller /s": {"callers": 1, "size": 256},
+    "enqueue, 128 callers /s": {"callers": 128, "size": 256},
+    "enqueue, 128 callers, 4 KiB /s": {"callers": 128, "size": 4_096},
+    "batches of 100, 4 KiB /s": {"callers": 1, "size": 4_096, "batch": 100},
+}
 
 
 @asynccontextmanager
@@ -33,7 +40,6 @@ async def raftq(address, queue):
                         acks.create_task(client.ack(lease.token))
 
         yield put, consume
-        await client.purge(queue)
 
 
 @asynccontextmanager
@@ -51,7 +57,6 @@ async def nats(address, queue):
                 await message.ack()
 
         yield _each(lambda payload: stream.publish(queue, payload)), consume
-        await stream.delete_stream(queue)
 
 
 async def _add_stream(jetstream, name):
@@ -85,30 +90,16 @@ async def rabbitmq(address, queue):
 
         publish = channel.default_exchange.publish
         yield _each(lambda payload: publish(Message(payload, delivery_mode=2), queue)), consume
-        await made.delete(if_unused=False, if_empty=False)
 
 
 def _each(send):
     return lambda all: send(all[0]) if len(all) == 1 else asyncio.gather(*map(send, all))
 
 
-async def rate(put, callers, size, batch=1, seconds=1.5):
-    payloads, began, sent = [os.urandom(size)] * batch, time.monotonic(), 0
-
-    async def call():
-        nonlocal sent
-        while time.monotonic() < began + seconds:
-            await put(payloads)
-            sent += batch
-
-    await asyncio.gather(*(call() for _ in range(callers)))
-    return sent / (time.monotonic() - began)
-
-
-async def paced(put, seconds):
+async def paced(put, calls):
     """Enqueue at a fixed rate, and return the duration of each call."""
     began, took = time.monotonic(), []
-    for number in range(WARM_UP_CALLS + int(RATE * seconds)):
+    for number in range(calls):
         await asyncio.sleep(began + number / RATE - time.monotonic())
         now = time.monotonic()
         await put([str(now).encode().ljust(256)])
@@ -116,38 +107,42 @@ async def paced(put, seconds):
     return took
 
 
-async def delivered(put, consume, seconds):
+async def delivery_times(put, consume, setup):
     """Enqueue at a fixed rate, and return the time until each delivery."""
     took = []
+
+    async def deliver(calls):
+        expected = len(took) + calls
+        await paced(put, calls)
+        async with asyncio.timeout(30):
+            while len(took) < expected:
+                await asyncio.sleep(0.005)
+
     consuming = asyncio.create_task(
         consume(lambda sent: took.append(time.monotonic() - float(sent)))
     )
-    await asyncio.sleep(0.3)
-    sent = len(await paced(put, seconds))
-    async with asyncio.timeout(30):
-        while len(took) < sent and not consuming.done():
-            await asyncio.sleep(0.05)
+    await deliver(WARM_UP_CALLS)
+    async for _ in aslices(setup.slices):
+        await deliver(math.ceil(RATE * setup.seconds))
     consuming.cancel()
     with suppress(asyncio.CancelledError):
         await consuming
-    return took
+    return took[WARM_UP_CALLS:]
 
 
 async def measure(setup):
-    broker = {"raftq": raftq, "NATS": nats, "RabbitMQ": rabbitmq}[setup.kind]
-    seconds = setup.seconds
+    broker, tally = {"raftq": raftq, "NATS": nats, "RabbitMQ": rabbitmq}[setup.kind], Tally()
     async with broker(setup.address, f"q{os.getpid()}") as (put, consume):
-        deliveries = await delivered(put, consume, 2 * seconds)  # A p99 needs enough calls.
-        enqueues = await paced(put, 2 * seconds)
-        return {
-            **latencies("enqueue to delivery at 200/s", deliveries[WARM_UP_CALLS:]),
-            **latencies("enqueue at 200/s", enqueues[WARM_UP_CALLS:]),
-            "enqueue, one caller /s": await rate(put, 1, 256, seconds=seconds),
-            "enqueue, 128 callers /s": await rate(put, 128, 256, seconds=seconds),
-            "enqueue, 128 callers, 4 KiB /s": await rate(put, 128, 4_096, seconds=seconds),
-            "batches of 100, 4 KiB /s": await rate(put, 1, 4_096, 100, seconds=seconds),
-        }
+        deliveries = await delivery_times(put, consume, setup)
+        tally.add_durations("enqueue to delivery at 200/s", deliveries)
+        async for _ in aslices(setup.slices):
+            durations = await paced(put, math.ceil(RATE * setup.seconds))
+            tally.add_durations("enqueue at 200/s", durations)
+        for row, load in LOADS.items():
+            async for _ in aslices(setup.slices):
+                tally.add(row, *await saturate(put, setup.seconds, **load))
+    return tally.rows()
 
 
 if __name__ == "__main__":
-    print(json.dumps(asyncio.run(measure(Setup.from_environment()))))
+    report(asyncio.run(measure(Setup.from_environment())))

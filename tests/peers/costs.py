@@ -1,17 +1,18 @@
 """What an App's tasks cost three nodes and a worker. Running this measures one round.
 
-The part is a kind of task, which is measured in a backlog. Without a part, single tasks arrive at
-each of the steady rates.
+The part is `STEADY`, or a kind of task that is measured in a backlog. By default, all kinds are.
 """
 
-import json
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from itertools import batched, count, islice
 from pathlib import Path
 
 from pydantic import BaseModel
-from tests.peers.measuring import RATES, Kind, Setup
-from tests.peers.processes import process
+from tests.peers.measuring import RATES, STEADY, Kind, Setup, Tally
+from tests.peers.processes import cpu_seconds, family_of, process
+from tests.peers.slices import report, slices
 
 from raftq import App, Client
 from raftq.selftest.bench import machine
@@ -19,6 +20,7 @@ from raftq.selftest.bench import machine
 SETUP = Setup.from_environment()
 TEXT, BATCH = "x" * 256, 500
 HISTORY_FLUSH_SECONDS = 1
+NUMBERS = count()
 app = App(SETUP.address, timeout=60)
 
 
@@ -50,58 +52,75 @@ DRAFTS = {
 }
 
 
-def with_children(pids):
-    return [member for pid in pids for member in (pid, *machine.all_children(pid))]
+def cpu_of(roles):
+    return {role: sum(map(cpu_seconds, pids)) for role, pids in roles.items()}
 
 
-def cpu_seconds(roles):
-    return {role: sum(map(machine.cpu_seconds, pids)) for role, pids in roles.items()}
+def run_backlog(client, kind, tasks):
+    client.pause(plain.queue)
+    for batch in batched(islice(NUMBERS, tasks), BATCH, strict=False):
+        jobs = app.enqueue_many([DRAFTS[kind](number) for number in batch])
+    client.resume(plain.queue)
+    assert jobs[-1].result("120s") == len(TEXT)
 
 
-def backlog_costs(kind, roles):
+def backlog_costs(kinds, repeats, roles):
     """Return the CPU microseconds for each task, from its enqueue until it is in the history."""
-    tasks = BATCH * max(round(24 * SETUP.seconds), 1)
-    with Client(SETUP.address) as client:
-        client.pause(plain.queue)
-        before = cpu_seconds(roles)
-        for first in range(0, tasks, BATCH):
-            jobs = app.enqueue_many([DRAFTS[kind](first + offset) for offset in range(BATCH)])
-        client.resume(plain.queue)
-        assert jobs[-1].result("120s") == len(TEXT)
+    tally, tasks = Tally(), SETUP.scaled(5_000)
+
+    def add_after_flush(kind, before):
         time.sleep(HISTORY_FLUSH_SECONDS)
-        after = cpu_seconds(roles)
-        assert client.queue(plain.queue).counts["done"] > tasks, "the backlog was not drained"
-    costs = {f"{kind}: {role}": (after[role] - before[role]) / tasks * 1e6 for role in roles}
-    return costs | {f"{kind}: total": sum(costs.values())}
+        for role, seconds in cpu_of(roles).items():
+            tally.add(f"{kind}: {role}", (seconds - before[role]) * 1e6, tasks)
+            tally.add(f"{kind}: total", (seconds - before[role]) * 1e6, tasks / len(roles))
+        counts = client.queue(plain.queue).counts
+        assert not (counts["ready"] or counts["leased"] or counts["dead"]), counts
+
+    # The wait for the history overlaps with the next program's slice.
+    with Client(SETUP.address) as client, ThreadPoolExecutor(1) as background:
+        for kind in kinds:
+            run_backlog(client, kind, BATCH)
+        flushed = background.submit(time.sleep, HISTORY_FLUSH_SECONDS)
+        for number in slices(repeats * len(kinds)):
+            flushed.result()
+            kind, before = kinds[number % len(kinds)], cpu_of(roles)
+            run_backlog(client, kind, tasks)
+            flushed = background.submit(add_after_flush, kind, before)
+        flushed.result()
+    return tally.rows()
 
 
-def steady_costs(rate, roles):
+def steady_costs(roles):
     """Return the cores and memory in use while evenly spaced tasks arrive, and no caller waits."""
-    seconds = 3 * SETUP.seconds
-    before, began_at = cpu_seconds(roles), time.monotonic()
-    for number in range(round(rate * seconds)):
-        time.sleep(max(began_at + number / rate - time.monotonic(), 0))
-        limited.enqueue(TEXT)
-    time.sleep(max(began_at + seconds - time.monotonic(), 0))
-    after = cpu_seconds(roles)
-    # Dividing by the planned duration keeps a cluster that falls behind from looking cheaper.
-    costs = {f"{rate}/s: {role}, cores": (after[role] - before[role]) / seconds for role in roles}
-    for role, pids in roles.items():
-        memory_bytes = sum(machine.memory_bytes(pid)[0] for pid in pids)
-        costs[f"{rate}/s: {role}, MB"] = memory_bytes / machine.MB
-    return costs
+    tally, seconds = Tally(), 4 * SETUP.seconds
+    time.sleep(HISTORY_FLUSH_SECONDS)
+    for rate in RATES:
+        for _ in slices(SETUP.long_slices):
+            before, began_at = cpu_of(roles), time.monotonic()
+            for number in range(round(rate * seconds)):
+                time.sleep(max(began_at + number / rate - time.monotonic(), 0))
+                limited.enqueue(TEXT)
+            time.sleep(max(began_at + seconds - time.monotonic(), 0))
+            for role, after in cpu_of(roles).items():
+                # The planned duration keeps a cluster that falls behind from looking cheaper.
+                tally.add(f"{rate}/s: {role}, cores", after - before[role], seconds)
+                memory_bytes = sum(machine.memory_bytes(pid)[0] for pid in roles[role])
+                tally.add(f"{rate}/s: {role}, MB", memory_bytes, machine.MB)
+    return tally.rows()
 
 
 def measure():
     command = [sys.executable, "-m", "raftq", "worker", "tests.peers.costs:app"]
     with process(Path(SETUP.directory), *command) as worker:
-        DRAFTS[SETUP.part or Kind.OPTIONS](-1).enqueue().result("60s")
-        roles = {"nodes": with_children(SETUP.node_pids), "worker": with_children([worker.pid])}
+        plain.enqueue(TEXT).result("60s")
+        nodes = [member for pid in SETUP.node_pids for member in family_of(pid)]
+        roles = {"nodes": nodes, "worker": family_of(worker.pid)}
+        if SETUP.part == STEADY:
+            return steady_costs(roles)
         if SETUP.part:
-            return backlog_costs(SETUP.part, roles)
-        time.sleep(HISTORY_FLUSH_SECONDS)
-        return {name: cost for rate in RATES for name, cost in steady_costs(rate, roles).items()}
+            return backlog_costs([SETUP.part], SETUP.slices, roles)
+        return backlog_costs(list(Kind), SETUP.long_slices, roles)
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure()))
+    report(measure())

@@ -4,20 +4,18 @@ There are three asyncio processes and a blocking caller, without Raft and withou
 leader sends a record to both followers, and each process appends it to a growing file and fsyncs.
 The caller receives its response when the leader and one follower have the record.
 
-Run it as `python -m tests.peers.floor SECONDS`.
+Running this measures one round.
 """
 
 import asyncio
-import json
 import multiprocessing
 import os
 import socket
-import sys
-import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.peers.measuring import latencies, time_calls
+from tests.peers.measuring import Setup, Tally, time_calls
+from tests.peers.slices import report, slices
 
 RECORD_BYTES = 320
 """About the size of a log entry with a payload of 256 bytes."""
@@ -71,14 +69,15 @@ def tcp_pair() -> tuple[socket.socket, socket.socket]:
     return pair
 
 
-def measure(seconds: float) -> dict[str, float]:
+def measure(setup: Setup) -> dict[str, float]:
     (to_leader, to_caller), (to_first, first), (to_second, second) = (tcp_pair() for _ in range(3))
 
     def write() -> None:
         to_leader.send(os.urandom(RECORD_BYTES))
         to_leader.recv(1)
 
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+    tally, directory = Tally(), setup.directory
+    with ExitStack() as stack:
         for role, *arguments in (
             (lead, to_caller, [to_first, to_second], Path(directory, "leader")),
             (follow, first, Path(directory, "first")),
@@ -88,8 +87,10 @@ def measure(seconds: float) -> dict[str, float]:
             server.start()
             stack.callback(server.join)
             stack.callback(server.kill)
-        return latencies("floor", time_calls(write, seconds))
+        for _ in slices(2 * setup.slices):  # It runs alongside both rows of `single_calls`.
+            tally.add_durations("floor", time_calls(write, setup.seconds))
+    return tally.rows()
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure(float(sys.argv[1]))))
+    report(measure(Setup.from_environment()))

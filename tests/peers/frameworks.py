@@ -4,22 +4,21 @@ The part is the kind of task. With `Kind.OPTIONS`, every framework allows five a
 seconds. With `Kind.RESULT_TTL`, raftq keeps results for a minute, and the others have no options.
 """
 
-import json
 import os
 import sys
+from itertools import batched
 from pathlib import Path
 
-from tests.peers.measuring import DRAIN, ONE_CALLER, Kind, Progress, Setup, time_calls
+from tests.peers.backlogs import Backlog
+from tests.peers.measuring import DRAIN, ONE_CALLER, Kind, Setup, Tally, time_calls
 from tests.peers.processes import process
+from tests.peers.slices import report, slices
 
 SETUP = Setup.from_environment()
 KIND, BROKER, RESULTS = SETUP.kind, SETUP.address, SETUP.results
-MODULE, PROGRESS = "tests.peers.frameworks", Progress(Path(SETUP.directory), every=100)
-HAS_LIMITS = SETUP.part == Kind.OPTIONS
-
-
-def scaled(thousands: int) -> int:
-    return 1_000 * max(round(thousands * SETUP.seconds), 1)
+MODULE, HAS_LIMITS = "tests.peers.frameworks", SETUP.part == Kind.OPTIONS
+USUAL_RATES = {"raftq": 10_000, "Dramatiq": 2_000, "Celery": 600}
+BACKLOG = Backlog(Path(SETUP.directory), SETUP.scaled(USUAL_RATES[KIND]))
 
 
 def argument() -> str:
@@ -27,7 +26,7 @@ def argument() -> str:
 
 
 def measure_length(number: int, data: str) -> int:
-    PROGRESS.record(number)
+    BACKLOG.record(number)
     return len(data)
 
 
@@ -47,12 +46,11 @@ if KIND == "raftq":
     options = {"max_attempts": 5, "timeout": "30s"} if HAS_LIMITS else {"result_ttl": "1m"}
     length = app.task(name="length", **options)(measure_length)
     double = app.task(name="double", **options)(double)
-    WORKER, BACKLOG = ["raftq", "worker", MODULE, "--processes", 2], scaled(40)
+    WORKER = ["raftq", "worker", MODULE, "--processes", 2]
 
-    def fill():
-        for begin in range(0, BACKLOG, 1_000):
-            numbers = range(begin, begin + 1_000)
-            app.enqueue_many([length.draft(number, argument()) for number in numbers])
+    def fill(numbers):
+        for batch in batched(numbers, 1_000, strict=False):
+            app.enqueue_many([length.draft(number, argument()) for number in batch])
 
     def ask(number):
         return double.enqueue(number).result(timeout=30)
@@ -65,10 +63,10 @@ elif KIND == "Celery":
     options = limits if HAS_LIMITS else {}
     length = app.task(name="length", **options)(measure_length)
     double = app.task(name="double", **options)(double)
-    WORKER, BACKLOG = ["celery", "-A", MODULE, "worker", "--concurrency", 2], scaled(3)
+    WORKER = ["celery", "-A", MODULE, "worker", "--concurrency", 2]
 
-    def fill():
-        for number in range(BACKLOG):
+    def fill(numbers):
+        for number in numbers:
             length.delay(number, argument())
 
     def ask(number):
@@ -88,10 +86,10 @@ else:
     dramatiq.set_broker(broker)
     length = dramatiq.actor(measure_length if RESULTS else discard_length, **options)
     double = dramatiq.actor(double, **options)
-    WORKER, BACKLOG = ["dramatiq", MODULE, "--processes", 2], scaled(10)
+    WORKER = ["dramatiq", MODULE, "--processes", 2]
 
-    def fill():
-        for number in range(BACKLOG):
+    def fill(numbers):
+        for number in numbers:
             length.send(number, argument())
 
     def ask(number):
@@ -103,15 +101,16 @@ def round_trip():
 
 
 def measure():
-    PROGRESS.reset()
-    fill()
-    with process(PROGRESS.directory, sys.executable, "-m", *WORKER):
-        figures = {DRAIN: PROGRESS.wait_for_rate(BACKLOG)}
+    tally = Tally()
+    with process(BACKLOG.directory, sys.executable, "-m", *WORKER) as worker:
+        for tasks, seconds in BACKLOG.drains(worker.pid, fill, SETUP.long_slices):
+            tally.add(DRAIN, tasks, seconds)
         if HAS_LIMITS and (KIND == "raftq" or RESULTS):
-            durations = time_calls(round_trip, SETUP.seconds)
-            figures[ONE_CALLER] = len(durations) / sum(durations)
-    return figures
+            for _ in slices(SETUP.slices):
+                durations = time_calls(round_trip, SETUP.seconds)
+                tally.add(ONE_CALLER, len(durations), sum(durations))
+    return tally.rows()
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure()))
+    report(measure())

@@ -1,18 +1,25 @@
-"""What the measuring programs share. The baseline imports this too, so it must not import raftq."""
+"""What the measuring programs share. The releases import this too, so it must not import raftq."""
 
+import asyncio
 import json
 import os
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
-from pathlib import Path
 from statistics import median
 
 RATES = (0, 50, 200)
 """The tasks per second of a small installation."""
 DRAIN = "backlog drained by two worker processes"
 ONE_CALLER = "one caller that waits for each result"
+SINGLE, CONCURRENT, BULK = "one caller, p50 ms", "128 callers /s", "bulk MB/s"
+STEADY = "steady"
+"""The part of `costs` in which single tasks arrive at each of the rates."""
+
+type Put = Callable[[list[bytes]], Awaitable[object]]
+"""Enqueues payloads in one call, and waits until the broker has accepted them."""
 
 
 class Kind(StrEnum):
@@ -31,28 +38,68 @@ class Setup:
     """The input of a measuring program. Its workers inherit it in the environment variable PEER.
 
     Attributes:
-        kind: The framework or broker, such as "Celery" or "NATS".
         part: What to measure, if the program has several parts.
+        slices: The number of slices of each timed loop.
+        seconds: The duration of such a slice. Backlogs are proportional to it.
+        kind: The framework or broker, such as "Celery" or "NATS".
         results: The address of a peer's result backend. Without one, the peer keeps no results.
-        seconds: The duration of a timed loop. Backlogs are proportional to it.
+        access: The leader's `http` address, the `ca` file and the `token`, where they are needed.
     """
 
-    kind: str
-    part: str
-    address: str
-    results: str | None
     directory: str
+    part: str
+    slices: int
     seconds: float
+    kind: str = "raftq"
+    address: str = ""
+    results: str | None = None
     node_pids: Sequence[int] = ()
+    access: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def from_environment(cls) -> "Setup":
+    def from_environment(cls) -> Setup:
         return cls(**json.loads(os.environ["PEER"]))
+
+    @property
+    def long_slices(self) -> int:
+        """The number of slices of a measurement that needs about a second for each."""
+        return max(self.slices // 2, 1)
+
+    def scaled(self, tasks_per_second: int) -> int:
+        """Return the size of a backlog, in hundreds, that takes as long as four slices."""
+        return 100 * max(round(4 * self.seconds * tasks_per_second / 100), 1)
+
+
+class Tally:
+    """Combines the slices of a round into its figures.
+
+    A rate or a cost is a quotient of totals, and percentiles cover all calls. A median of slices
+    would hide rare costs, such as snapshots and garbage collections.
+    """
+
+    def __init__(self) -> None:
+        self._amounts: Counter[str] = Counter()
+        self._divisors: Counter[str] = Counter()
+        self._durations: defaultdict[str, list[float]] = defaultdict(list)
+
+    def add(self, row: str, amount: float, divisor: float) -> None:
+        self._amounts[row] += amount
+        self._divisors[row] += divisor
+
+    def add_durations(self, name: str, seconds: Sequence[float]) -> None:
+        self._durations[name] += seconds
+
+    def rows(self) -> dict[str, float]:
+        rows = {}
+        for name, durations in self._durations.items():
+            rows[f"{name}, p50 ms"] = 1_000 * median(durations)
+            rows[f"{name}, p99 ms"] = 1_000 * sorted(durations)[len(durations) * 99 // 100]
+        return rows | {row: total / self._divisors[row] for row, total in self._amounts.items()}
 
 
 def time_calls(call: Callable[[], object], seconds: float) -> list[float]:
     """Call a function repeatedly, and return the duration of each call in seconds."""
-    call()  # The first call connects.
+    call()  # The first call connects, or wakes up servers and workers that were idle.
     durations, ends_at = [], time.monotonic() + seconds
     while (began_at := time.monotonic()) < ends_at:
         call()
@@ -60,34 +107,17 @@ def time_calls(call: Callable[[], object], seconds: float) -> list[float]:
     return durations
 
 
-def latencies(name: str, durations: list[float]) -> dict[str, float]:
-    ordered = sorted(durations)
-    return {
-        f"{name}, p50 ms": 1_000 * median(ordered),
-        f"{name}, p99 ms": 1_000 * ordered[len(ordered) * 99 // 100],
-    }
+async def saturate(
+    put: Put, seconds: float, *, callers: int, size: int, batch: int = 1
+) -> tuple[int, float]:
+    """Let each caller enqueue as fast as it can, and return the tasks and their seconds."""
+    payloads, began_at, sent = [os.urandom(size)] * batch, time.monotonic(), 0
 
+    async def call() -> None:
+        nonlocal sent
+        while time.monotonic() < began_at + seconds:
+            await put(payloads)
+            sent += batch
 
-@dataclass(frozen=True)
-class Progress:
-    """A file in which workers record the time of every nth task of a backlog."""
-
-    directory: Path
-    every: int
-
-    def reset(self) -> None:
-        (self.directory / "progress").write_text("")
-
-    def record(self, number: int) -> None:
-        if number % self.every == 0:
-            with (self.directory / "progress").open("a") as file:
-                file.write(f"{time.monotonic()}\n")
-
-    def wait_for_rate(self, tasks: int) -> float:
-        """Wait until the backlog is drained, and return the tasks per second."""
-        ends_at = time.monotonic() + 90
-        while len(lines := (self.directory / "progress").read_text().split()) < tasks // self.every:
-            assert time.monotonic() < ends_at, (self.directory / "log").read_text()[-500:]
-            time.sleep(0.1)
-        times = sorted(map(float, lines))[len(lines) // 5 :]  # The processes start one by one.
-        return self.every * (len(times) - 1) / (times[-1] - times[0])
+    await asyncio.gather(*(call() for _ in range(callers)))
+    return sent, time.monotonic() - began_at

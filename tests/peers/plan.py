@@ -1,24 +1,16 @@
-"""Which measurements a run takes, and in which order."""
+"""The tables of `make bench-peers`, and the contenders that each one compares."""
 
-import json
-import sys
-import tempfile
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from tests.peers import servers, transports
-from tests.peers.baseline import cluster_of
-from tests.peers.measuring import Kind, Setup
-from tests.peers.processes import output_of
-from tests.peers.record import BASELINE, CURRENT, STEPS_BASELINE
+from tests.peers import nodes, servers
+from tests.peers.measuring import STEADY, Kind
+from tests.peers.nodes import Layout
+from tests.peers.record import BASELINE, CONTROL, CPU_BASELINE, CURRENT, ONE_NODE, column_of
 
-TARGET_TABLES = ("kinds", "result_ttl", "steady", "http", "steps", "single_calls", "failover")
-TABLES = (*TARGET_TABLES, "frameworks", "transports", "brokers", "bridges")
-MODULES = {"kinds": "costs", "steady": "costs", "result_ttl": "frameworks"}
-"""The measuring program of each table that is not named after its program."""
 SERVERS = {
     "Redis": servers.redis,
     "Redis, fsync": lambda directory: servers.redis(
@@ -29,134 +21,125 @@ SERVERS = {
     "RabbitMQ": partial(servers.rabbitmq, nodes=1),
     "RabbitMQ quorum queue": partial(servers.rabbitmq, nodes=3),
 }
-Rows = Mapping[str, float | list[float]]
+TRANSPORTS = {
+    "native": Layout(),
+    "native with TLS": Layout(has_tls=True),
+    "HTTP": Layout(is_http=True),
+    "HTTPS": Layout(is_http=True, has_tls=True),
+    "native, 2 ms each way": Layout(delay_ms=2),
+    "native, 20 ms each way": Layout(delay_ms=20),
+}
 
 
 @dataclass(frozen=True)
-class Measurement:
-    """One turn of one column. It starts its own servers, so that idle ones take no CPU."""
+class Contender:
+    """One column of a table.
 
-    table: str
-    column: str
-    part: str
-    run: Callable[[], Rows]
+    Attributes:
+        start: Takes an interpreter and a directory, runs the servers, and yields the fields of
+            `Setup` that describe them.
+        version: The raftq that runs its program and nodes: `CURRENT`, `CONTROL` or a baseline.
+        module: Its measuring program, if that differs from the table's.
+    """
+
+    label: str
+    start: Callable[[str, Path], AbstractContextManager[dict[str, object]]]
+    version: str = CURRENT
+    module: str = ""
     is_peer: bool = False
 
     @property
-    def name(self) -> str:
-        return f"{self.table} {self.part}".strip() + f": {self.column}"
+    def column(self) -> str:
+        return column_of(self.label, self.version)
 
 
 @dataclass(frozen=True)
-class Plan:
-    """The measurements of a run.
+class Table:
+    """A measuring program, the part of it to run, and the contenders that run it in turns."""
 
-    Attributes:
-        pythons: The interpreter of each version of raftq, by column.
-    """
-
-    pythons: dict[str, str]
-    rounds: int
-    seconds: float
-
-    def __iter__(self) -> Iterator[Measurement]:
-        # After the first round every figure has a value, even if the run ends early.
-        yield from self._round(0)
-        yield from self._once()
-        for number in range(1, self.rounds):
-            yield from self._round(number)
-
-    def _round(self, number: int) -> list[Measurement]:
-        """Return a round. Every other one runs backwards, so that no column always goes first."""
-        measurements = [*self._targets(), *self._comparisons()]
-        return measurements[:: -1 if number % 2 else 1]
-
-    def _targets(self) -> Iterator[Measurement]:
-        versions = (BASELINE, CURRENT)
-        yield self._raftq("kinds", BASELINE, Kind.PLAIN)
-        for kind in Kind:
-            yield self._raftq("kinds", CURRENT, kind)
-        yield self._raftq("result_ttl", CURRENT, Kind.RESULT_TTL)
-        yield self._peer(
-            "result_ttl", "Dramatiq", "Redis, fsync", Kind.RESULT_TTL, has_results=False
-        )
-        for table in ("steady", "single_calls"):
-            for version in versions:
-                yield self._raftq(table, version)
-        for transport in (transports.NATIVE, transports.HTTP):
-            yield self._transport("http", transport)
-        for version in (STEPS_BASELINE, CURRENT):
-            yield self._bench("steps", version, "steps-100", f"--seconds={3 * self.seconds}")
-        for case, count in {"leader-killed": 2, "leader-hangs": 1}.items():
-            for version in versions:
-                yield self._bench("failover", version, case, f"--disturbances={count}")
-
-    def _comparisons(self) -> Iterator[Measurement]:
-        yield self._raftq("frameworks", CURRENT, Kind.OPTIONS)
-        yield self._peer("frameworks", "Dramatiq", "Redis", Kind.OPTIONS, has_results=False)
-        yield self._peer("frameworks", "Dramatiq", "Redis", Kind.OPTIONS)
-        yield self._peer("frameworks", "Celery", "Redis", Kind.OPTIONS)
-        for transport in transports.TRANSPORTS:
-            yield self._transport("transports", transport)
-        yield self._raftq("brokers", CURRENT)
-        yield self._peer("brokers", "NATS", "NATS, fsync")
-        yield self._raftq("bridges", CURRENT, "sends")
-        yield self._peer("bridges", "Celery", "Redis, fsync", "sends")
-
-    def _once(self) -> Iterator[Measurement]:
-        """Yield the slow measurements, on which no target depends."""
-        yield self._peer("frameworks", "Dramatiq", "RabbitMQ", Kind.OPTIONS)
-        yield self._peer("frameworks", "Celery", "RabbitMQ", Kind.OPTIONS)
-        yield self._peer("brokers", "RabbitMQ", "RabbitMQ quorum queue")
-        yield self._peer("brokers", "NATS", "NATS, default")
-        yield self._raftq("bridges", CURRENT, "drains")
-        yield self._peer("bridges", "Celery", "Redis, fsync", "drains")
-
-    def _raftq(self, table: str, version: str, part: str = "") -> Measurement:
-        def run() -> Rows:
-            python = self.pythons[version]
-            with tempfile.TemporaryDirectory() as data, cluster_of(python, Path(data)) as cluster:
-                pids = [node.process.pid for node in cluster.nodes]
-                setup = Setup("raftq", part, cluster.addresses, None, data, self.seconds, pids)
-                rows = _run_module(python, table, setup)
-                cluster.kill_all()  # A graceful shutdown would only take time.
-                return rows
-
-        return Measurement(table, version, part, run)
-
-    def _peer(
-        self, table: str, kind: str, server: str, part: str = "", *, has_results: bool = True
-    ) -> Measurement:
-        def run() -> Rows:
-            with tempfile.TemporaryDirectory() as data, ExitStack() as stack:
-                address = stack.enter_context(SERVERS[server](Path(data, "broker")))
-                results = address if has_results else None
-                if results and server == "RabbitMQ":
-                    results = stack.enter_context(servers.redis(Path(data, "results")))
-                setup = Setup(kind, part, address, results, data, self.seconds)
-                return _run_module(sys.executable, table, setup)
-
-        column = server if table in ("brokers", "bridges") else f"{kind} + {server}"
-        column += "" if has_results else ", no results"
-        return Measurement(table, column, part, run, is_peer=True)
-
-    def _transport(self, table: str, transport: transports.Transport) -> Measurement:
-        run = partial(transports.measure, transport, self.seconds)
-        return Measurement(table, transport.name, "", run)
-
-    def _bench(self, table: str, version: str, case: str, *flags: str) -> Measurement:
-        def run() -> Rows:
-            command = ["-m", "raftq", "bench", "--json", "--rounds=1", f"--case={case}", *flags]
-            output = output_of(self.pythons[version], *command, timeout_seconds=600)
-            return {
-                f"{case}: {figure['what']} {figure['unit']}".strip(): figure["values"]
-                for figure in json.loads(output)["figures"]
-            }
-
-        return Measurement(table, version, case, run)
+    module: str
+    contenders: Sequence[Contender]
+    part: str = ""
 
 
-def _run_module(python: str, table: str, setup: Setup) -> Rows:
-    peer, timeout = json.dumps(asdict(setup)), 120 + 20 * setup.seconds
-    command = [python, "-m", f"tests.peers.{MODULES.get(table, table)}"]
-    return json.loads(output_of(*command, timeout_seconds=timeout, PEER=peer))
+def _raftq(*others: str, label: str = CURRENT, layout: Layout | None = None) -> list[Contender]:
+    """Return this version's contender, and the same one in other versions."""
+
+    def start(python: str, directory: Path) -> AbstractContextManager[dict[str, object]]:
+        return nodes.running(python, layout or Layout(), directory)
+
+    return [Contender(label, start, version) for version in (CURRENT, *others)]
+
+
+def _peer(kind: str, server: str, *, has_results: bool = True) -> Contender:
+    @contextmanager
+    def start(_python: str, directory: Path) -> Generator[dict[str, object]]:
+        with ExitStack() as stack:
+            address = stack.enter_context(SERVERS[server](directory / "broker"))
+            results = address if has_results else None
+            if results and server == "RabbitMQ":
+                results = stack.enter_context(servers.redis(directory / "results"))
+            yield {"kind": kind, "address": address, "results": results}
+
+    label = f"{kind} + {server}" + ("" if has_results else ", no results")
+    return Contender(label, start, is_peer=True)
+
+
+def _broker(kind: str, server: str) -> Contender:
+    return replace(_peer(kind, server), label=server)
+
+
+def _no_servers(_python: str, _directory: Path) -> AbstractContextManager[dict[str, object]]:
+    return nullcontext({})
+
+
+def _transports() -> Generator[Contender]:
+    for label, layout in TRANSPORTS.items():
+        others = () if layout.delay_ms else (BASELINE,)  # The delay would hide any difference.
+        yield from _raftq(*others, label=label, layout=layout)
+
+
+TABLES = {
+    "frameworks": Table(
+        "frameworks",
+        [
+            *_raftq(CONTROL, BASELINE),
+            *_raftq(label=ONE_NODE, layout=Layout(nodes=1)),
+            _peer("Dramatiq", "Redis", has_results=False),
+            _peer("Dramatiq", "Redis"),
+            _peer("Dramatiq", "RabbitMQ"),
+            _peer("Celery", "Redis"),
+            _peer("Celery", "Redis, fsync"),
+            _peer("Celery", "RabbitMQ"),
+        ],
+        Kind.OPTIONS,
+    ),
+    "result_ttl": Table(
+        "frameworks",
+        [*_raftq(BASELINE), _peer("Dramatiq", "Redis, fsync", has_results=False)],
+        Kind.RESULT_TTL,
+    ),
+    "plain": Table("costs", _raftq(CONTROL, BASELINE, CPU_BASELINE), Kind.PLAIN),
+    "kinds": Table("costs", _raftq(BASELINE)),
+    "steady": Table("costs", _raftq(BASELINE), STEADY),
+    "single_calls": Table(
+        "single_calls",
+        [*_raftq(CONTROL, BASELINE), Contender("floor", _no_servers, module="floor")],
+    ),
+    "life_cycles": Table("life_cycles", _raftq(BASELINE)),
+    "steps": Table("durable_steps", _raftq(BASELINE)),
+    "failover": Table(
+        "failover", [Contender(CURRENT, _no_servers, version) for version in (CURRENT, BASELINE)]
+    ),
+    "brokers": Table(
+        "brokers",
+        [
+            *_raftq(BASELINE),
+            _broker("NATS", "NATS, fsync"),
+            _broker("RabbitMQ", "RabbitMQ quorum queue"),
+            _broker("NATS", "NATS, default"),
+        ],
+    ),
+    "bridges": Table("bridges", [*_raftq(BASELINE), _broker("Celery", "Redis, fsync")]),
+    "transports": Table("transports", list(_transports())),
+}

@@ -1,10 +1,11 @@
-"""Starts and stops programs. The baseline imports this too, so it must not import raftq."""
+"""Starts and stops programs. The releases import this too, so it must not import raftq."""
 
 import os
 import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -48,6 +49,34 @@ def process(
         with suppress(ProcessLookupError):
             os.killpg(started.pid, signal.SIGKILL)
         started.wait()
+
+
+def family_of(pid: int) -> list[int]:
+    """Return a process and all its descendants."""
+    family = [pid]
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                for child in (thread / "children").read_text().split():
+                    family += family_of(int(child))
+    return family
+
+
+def signal_family(pid: int, number: signal.Signals) -> None:
+    for member in family_of(pid):
+        with suppress(ProcessLookupError):
+            os.kill(member, number)
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and its reaped children.
+
+    The process's own time comes from its CPU clock, because /proc counts in steps of 10 ms.
+    """
+    clock_id = ~pid << 3 | 2  # This is what Linux's `clock_getcpuclockid` returns.
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    reaped_ticks = int(fields[13]) + int(fields[14])
+    return time.clock_gettime(clock_id) + reaped_ticks / os.sysconf("SC_CLK_TCK")
 
 
 def output_of(*command: object, timeout_seconds: float = 120, **environment: str) -> str:

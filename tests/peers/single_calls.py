@@ -1,17 +1,15 @@
-"""One blocking caller of an App, in turns with the floor. Running this measures one round."""
+"""One blocking caller of an App. Running this measures one round."""
 
-import json
 import sys
-from collections import defaultdict
 from pathlib import Path
 
-from tests.peers.measuring import Setup, latencies, time_calls
-from tests.peers.processes import output_of, process
+from tests.peers.measuring import Setup, Tally, time_calls
+from tests.peers.processes import process
+from tests.peers.slices import report, slices
 
 from raftq import App
 
 SETUP = Setup.from_environment()
-TURNS = 2
 app = App(SETUP.address)
 
 
@@ -33,24 +31,19 @@ def round_trip() -> None:
     assert double.enqueue(1).result(timeout=30) == 2
 
 
-def measure_turn() -> dict[str, float]:
-    return {
-        **json.loads(output_of(sys.executable, "-m", "tests.peers.floor", SETUP.seconds)),
-        **latencies("single enqueue", time_calls(enqueue, SETUP.seconds)),
-        **latencies("enqueue, run and result", time_calls(round_trip, SETUP.seconds)),
-    }
-
-
-def measure() -> dict[str, list[float]]:
-    figures = defaultdict(list)
+def measure() -> dict[str, float]:
+    tally = Tally()
     worker = ["raftq", "worker", "tests.peers.single_calls:app", "--queue", "served"]
     with process(Path(SETUP.directory), sys.executable, "-m", *worker):
-        round_trip()  # The worker must have started before the floor is measured.
-        for _ in range(TURNS):
-            for name, value in measure_turn().items():
-                figures[name].append(value)
-    return figures
+        round_trip()  # The worker must have started before the first slice.
+        for name, call in {
+            "single enqueue": enqueue,
+            "enqueue, run and result": round_trip,
+        }.items():
+            for _ in slices(SETUP.slices):
+                tally.add_durations(name, time_calls(call, SETUP.seconds))
+    return tally.rows()
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure()))
+    report(measure())

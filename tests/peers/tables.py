@@ -2,26 +2,33 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import combinations
 from statistics import median
 from typing import Any
 
 from tests.peers.measuring import DRAIN, ONE_CALLER, RATES, Kind
-from tests.peers.record import CURRENT, Record
+from tests.peers.record import CONTROL, CURRENT, ONE_NODE, REVISIONS, Record, column_of
 
 MISSING = "not measured"
-FLOOR = "floor, p50 ms"
 DURABLE_DRAMATIQ = "Dramatiq + Redis, fsync, no results"
-HEADLINE = (CURRENT, "Dramatiq + Redis, no results", "Dramatiq + Redis", "Celery + Redis")
-FAILOVER = {
-    "leader killed": "leader-killed: gap, median ms",
-    "leader frozen": "leader-hangs: gap, median ms",
+FAILOVER = {"leader killed": "leader killed, ms", "leader frozen": "leader frozen, ms"}
+STEPS = {"async": "async /s", "in threads": "in threads /s"}
+ENQUEUE, ROUND_TRIP = "single enqueue, p50 ms", "enqueue, run and result, p50 ms"
+PLAIN = f"{Kind.PLAIN}: total"
+CONTROLLED_ROWS = {
+    DRAIN: ("frameworks", DRAIN),
+    ONE_CALLER: ("frameworks", ONE_CALLER),
+    "CPU time of a task without options": ("plain", PLAIN),
+    "time of a single enqueue": ("single_calls", ENQUEUE),
+    "time of a round trip": ("single_calls", ROUND_TRIP),
 }
-STEPS = {"async": "steps-100: steps, async /s", "in threads": "steps-100: steps, sync /s"}
+"""The table and the row of each figure for which raftq is also compared with itself."""
+_LABELS = {CURRENT: "raftq, three nodes"}
 
 
 @dataclass(frozen=True)
 class Summary:
-    """A median with the range of the turns."""
+    """A median with the range of the rounds."""
 
     value: float
     low: float
@@ -41,12 +48,10 @@ def summary(values: list[float]) -> Summary | None:
 
 
 def ratio(values: list[float], references: list[float]) -> Summary | None:
-    """Return the ratio of the medians, with the range of the ratios of the single turns."""
-    if not values or not references:
+    """Return the median of the ratios within each round, since only those share their noise."""
+    if len(values) != len(references):
         return None
-    value = median(values) / median(references)
-    turns = [value, *(each / other for each, other in zip(values, references, strict=False))]
-    return Summary(value, min(turns), max(turns))
+    return summary([value / other for value, other in zip(values, references, strict=True)])
 
 
 def markdown(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
@@ -75,9 +80,7 @@ def machine_line(machine: Mapping[str, Any] | None, table: str = "", label: str 
 def page_tables(record: Record) -> dict[str, str]:
     """Return the text for each marked place of the pages."""
     tables = {
-        "frameworks": _frameworks(
-            record, list(record.figures.get("frameworks", HEADLINE)), summary
-        ),
+        "frameworks": _frameworks(record, summary),
         "result_ttl": _result_ttl(record),
         "kinds": _kinds(record),
         "steady": _steady(record),
@@ -88,11 +91,21 @@ def page_tables(record: Record) -> dict[str, str]:
         "bridges": _peers(record, "bridges", "Celery's broker and backend"),
         "transports": _transports(record),
     }
-    with_machines = {
-        name: f"{table}\n{machine_line(record.machines.get(name), table)}"
+    with_origins = {
+        name: f"{table}\n{machine_line(record.machines.get(name), table)}\n{_command(record, name)}"
         for name, table in tables.items()
     }
-    return {"headline": _headline(record), **with_machines}
+    return {"headline": _headline(record), "noise": _noise(record), **with_origins}
+
+
+def _command(record: Record, table: str) -> str:
+    return f"Command: `{record.commands.get(table, MISSING)}`\n"
+
+
+def _columns(record: Record, table: str) -> list[str]:
+    """Return a table's columns without the control and the baselines."""
+    hidden = tuple(column_of("", version) for version in (CONTROL, *REVISIONS))
+    return [column for column in record.figures.get(table, ()) if not column.endswith(hidden)]
 
 
 def _median(values: list[float]) -> str:
@@ -100,25 +113,80 @@ def _median(values: list[float]) -> str:
 
 
 def _headline(record: Record) -> str:
-    gap_ms = _median(record.values("failover", CURRENT, FAILOVER["leader killed"]))
+    killed, frozen = (_median(record.values("failover", CURRENT, row)) for row in FAILOVER.values())
     machine, failover_machine = (record.machines.get(name) for name in ("frameworks", "failover"))
     paragraphs = [
-        _frameworks(record, HEADLINE, _median),
-        "After the leader is killed, the cluster accepts tasks again in a median of "
-        f"{gap_ms} ms.\n",
+        _frameworks(record, _median),
+        f"Three nodes accept tasks again {killed} ms after their leader is killed, and {frozen} ms "
+        "after it freezes.\n",
         machine_line(machine),
     ]
-    if machine_line(failover_machine) != machine_line(machine):
+    commands = [record.commands.get(table, MISSING) for table in ("frameworks", "failover")]
+    if not _is_same_machine(machine, failover_machine):
         paragraphs.append(machine_line(failover_machine, label="Machine of the failover"))
-    return "\n".join(paragraphs)
+    return "\n".join([*paragraphs, "Commands: `{}` and `{}`\n".format(*commands)])
 
 
-def _frameworks(record: Record, names: Sequence[str], cell: Callable[[list[float]], object]) -> str:
-    def row(name: str) -> list[object]:
-        drain, waiting = (record.values("frameworks", name, what) for what in (DRAIN, ONE_CALLER))
-        return [name, cell(drain), "-" if name.endswith("no results") else cell(waiting)]
+def _is_same_machine(first: Mapping[str, Any] | None, second: Mapping[str, Any] | None) -> bool:
+    """Compare two machines, except for the time of an fsync, which differs in every run."""
+    first, second = (machine and {**machine, "fdatasync_ms": 0} for machine in (first, second))
+    return machine_line(first) == machine_line(second)
 
-    return markdown(["tasks per second", DRAIN, ONE_CALLER], [row(name) for name in names])
+
+def _frameworks(record: Record, cell: Callable[[list[float]], object]) -> str:
+    """Return every contender, with the best of each column in bold."""
+    if not (names := _columns(record, "frameworks")):
+        return f"{MISSING}\n"
+    rates = {
+        what: {
+            name: rounds for name in names if (rounds := record.values("frameworks", name, what))
+        }
+        for what in (DRAIN, ONE_CALLER)
+    }
+
+    def text(name: str, what: str) -> str:
+        if name not in rates[what]:
+            return "-"
+        is_best = median(rates[what][name]) == max(map(median, rates[what].values()))
+        return f"**{cell(rates[what][name])}**" if is_best else str(cell(rates[what][name]))
+
+    rows = [[_LABELS.get(name, name), *(text(name, what) for what in rates)] for name in names]
+    table = markdown(["tasks per second", *rates], rows)
+    for what, title in {DRAIN: "For the backlog", ONE_CALLER: "For one caller"}.items():
+        if pairs := _pairs_that_swapped(rates[what]):
+            table += f"\n{title}, the order changed between rounds: {'; '.join(pairs)}.\n"
+    return table
+
+
+def _pairs_that_swapped(rates: Mapping[str, list[float]]) -> list[str]:
+    """Name each raftq and peer of which each one was ahead in at least one round."""
+    pairs = []
+    for ours, theirs in combinations(rates, 2):
+        if ours in (CURRENT, ONE_NODE) and theirs not in (CURRENT, ONE_NODE):
+            found = ratio(rates[ours], rates[theirs])
+            if found and found.low < 1 < found.high:
+                pairs.append(f'"{_LABELS.get(ours, ours)}" and "{theirs}"')
+    return pairs
+
+
+def control_ratio(record: Record, table: str, row: str) -> Summary | None:
+    control = record.values(table, column_of(CURRENT, CONTROL), row)
+    return ratio(record.values(table, CURRENT, row), control)
+
+
+def _noise(record: Record) -> str:
+    rows = [[label, control_ratio(record, *place)] for label, place in CONTROLLED_ROWS.items()]
+    tables = list(dict.fromkeys(table for table, _ in CONTROLLED_ROWS.values()))
+    machines = [record.machines.get(table) for table in tables]
+    others = [machine for machine in machines if not _is_same_machine(machine, machines[0])]
+    commands = ", ".join(f"`{record.commands.get(table, MISSING)}`" for table in tables)
+    return "\n".join(
+        [
+            markdown(["measurement", "raftq, relative to itself"], rows),
+            *map(machine_line, [machines[0], *others]),
+            f"Commands: {commands}\n",
+        ]
+    )
 
 
 def _result_ttl(record: Record) -> str:
@@ -161,22 +229,22 @@ def _summaries(record: Record, table: str, head: list[str], rows: dict[str, str]
 
 
 def _single_calls(record: Record) -> str:
-    def row(label: str, name: str) -> list[object]:
-        p50, p99 = (record.values("single_calls", CURRENT, f"{name}, p{n} ms") for n in (50, 99))
-        floor = record.values("single_calls", CURRENT, FLOOR)
+    def row(label: str, column: str, name: str) -> list[object]:
+        p50, p99 = (record.values("single_calls", column, f"{name}, p{n} ms") for n in (50, 99))
+        floor = record.values("single_calls", "floor", "floor, p50 ms")
         return [label, summary(p50), summary(p99), ratio(p50, floor)]
 
     rows = [
-        row("floor: a bare replicated, fsynced write in Python", "floor"),
-        *(row(name, name) for name in ("single enqueue", "enqueue, run and result")),
+        row("floor: a bare replicated, fsynced write in Python", "floor", "floor"),
+        *(row(name, CURRENT, name) for name in ("single enqueue", "enqueue, run and result")),
     ]
     return markdown(["one blocking caller", "p50 ms", "p99 ms", "p50 divided by the floor"], rows)
 
 
 def _peers(record: Record, table: str, title: str) -> str:
-    if not (columns := record.figures.get(table)):
+    if not (columns := _columns(record, table)):
         return f"{MISSING}\n"
-    names = dict.fromkeys(name for rows in columns.values() for name in rows)
+    names = record.figures[table][columns[0]]
     rows = [
         [name, *(_median(record.values(table, column, name)) for column in columns)]
         for name in names
@@ -185,10 +253,8 @@ def _peers(record: Record, table: str, title: str) -> str:
 
 
 def _transports(record: Record) -> str:
-    if not (transports := record.figures.get("transports")):
+    if not (transports := _columns(record, "transports")):
         return f"{MISSING}\n"
-    rows = [
-        [name, *(number(median(values)) for values in figures.values())]
-        for name, figures in transports.items()
-    ]
-    return markdown(["enqueues", *next(iter(transports.values()))], rows)
+    figures = record.figures["transports"]
+    rows = [[name, *map(_median, figures[name].values())] for name in transports]
+    return markdown(["enqueues", *figures[transports[0]]], rows)

@@ -105,7 +105,6 @@ def has_children(process: int) -> bool:
 
 
 def all_children(node: int) -> list[int]:
-    """Return all children. `make bench-peers` calls this by name in older releases too."""
     return children_of(node, is_history=True) + children_of(node, is_history=False)
 
 
