@@ -20,7 +20,7 @@ from tests.peers.processes import NotMeasured, find_program, output_of
 from tests.peers.record import BASELINE, REVISIONS, Record
 from tests.peers.rounds import measure_round
 from tests.peers.tables import page_tables
-from tests.peers.targets import targets_table
+from tests.peers.targets import is_noisy, targets_table
 
 from raftq.local_cluster import raise_keyboard_interrupts
 from raftq.selftest.bench.machine import describe_machine
@@ -35,7 +35,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--table", choices=TABLES, action="append", help="measure only this; may be repeated")
-    add("--rounds", type=int, help="how often a table is measured, each time on new servers")
+    add("--rounds", type=int, help="the rounds of a table; up to twice as many if it is noisy")
     add("--slices", type=int, help="the slices of a timed loop in each round")
     add("--seconds", type=float, help="the duration of a slice")
     add("--baseline", default=REVISIONS[BASELINE], help="the git revision to compare with")
@@ -106,7 +106,9 @@ def measure(asked: argparse.Namespace) -> Record:
     for name in dict.fromkeys(asked.table or TABLES):
         table = selected(TABLES[name], asked)
         pythons = {each.version: python_of(each.version, record) for each in table.contenders}
-        for number in range(1, asked.rounds + 1):
+        for number in range(1, 2 * asked.rounds + 1):
+            if number > asked.rounds and not is_noisy(record, name):
+                break
             began_at = time.monotonic()
             figures, problems = measure_round(
                 table, pythons, slices=asked.slices, seconds=asked.seconds

@@ -2,26 +2,31 @@
 
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.peers.processes import signal_family
-from tests.peers.slices import slices
 
 _MARKS = 50
 """The number of a backlog's tasks that record their time."""
 _DRAIN_SECONDS_MAX = 90
-_SETTLE_SECONDS = 0.15
-"""The time for the last acks and results, before the worker is stopped."""
+_SETTLE_SECONDS = 0.1
+"""The time for the last acks and results, before the next slice."""
 
 
 @dataclass(frozen=True)
 class Backlog:
-    """A number of tasks, and the file in which workers record their progress."""
+    """A number of tasks, and the file in which workers record their progress.
+
+    Attributes:
+        poll_seconds: How long an idle worker may sleep between polls. It is stopped for at least
+            that long, so that all its processes poll as soon as they resume.
+    """
 
     directory: Path
     tasks: int
+    poll_seconds: float = 0
 
     @property
     def _path(self) -> Path:
@@ -33,27 +38,19 @@ class Backlog:
             with self._path.open("a") as file:
                 file.write(f"{time.monotonic()}\n")
 
-    def drains(
-        self, worker_pid: int, fill: Callable[[range], object], count: int
-    ) -> Iterator[tuple[int, float]]:
-        """Fill and drain the backlog in each of `count` slices, and yield tasks and seconds.
+    def drain(self, worker_pid: int, fill: Callable[[range], object]) -> tuple[int, float]:
+        """Fill the backlog, and return a number of tasks and the seconds that they took to drain.
 
-        The first backlog is not timed, and waits for the worker to start. The worker is stopped
-        by a signal while it is idle, so that each backlog is complete before it is drained.
+        A signal stops the idle worker meanwhile, so that it starts with a complete backlog.
         """
-        self._drain(worker_pid, fill)
+        self._path.write_text("")
+        resumes_at = time.monotonic() + self.poll_seconds
+        signal_family(worker_pid, signal.SIGSTOP)
         try:
-            signal_family(worker_pid, signal.SIGSTOP)
-            for _ in slices(count):
-                yield self._drain(worker_pid, fill)
-                signal_family(worker_pid, signal.SIGSTOP)
+            fill(range(1, self.tasks + 1))
+            time.sleep(max(resumes_at - time.monotonic(), 0))
         finally:
             signal_family(worker_pid, signal.SIGCONT)
-
-    def _drain(self, worker_pid: int, fill: Callable[[range], object]) -> tuple[int, float]:
-        self._path.write_text("")
-        fill(range(1, self.tasks + 1))
-        signal_family(worker_pid, signal.SIGCONT)
         ends_at = time.monotonic() + _DRAIN_SECONDS_MAX
         while len(lines := self._path.read_text().split()) < _MARKS:
             assert time.monotonic() < ends_at, (self.directory / "log").read_text()[-500:]

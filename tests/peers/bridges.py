@@ -39,9 +39,9 @@ def drain(tally, processes, *, has_results):
     command = ["celery", "-A", "tests.peers.bridges", "worker", "--concurrency", processes]
     wait_for_turn()  # Starting the worker must not disturb another program's slice.
     with process(BACKLOG.directory, sys.executable, "-m", *command) as worker:
-        send = partial(fill, tally, has_results)
-        for tasks, seconds in BACKLOG.drains(worker.pid, send, SETUP.long_slices):
-            tally.add(row, tasks, seconds)
+        BACKLOG.drain(worker.pid, partial(fill, Tally(), has_results))  # This is a warm-up.
+        for _ in slices(SETUP.long_slices):
+            tally.add(row, *BACKLOG.drain(worker.pid, partial(fill, tally, has_results)))
 
 
 def measure():

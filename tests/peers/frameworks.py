@@ -18,7 +18,10 @@ SETUP = Setup.from_environment()
 KIND, BROKER, RESULTS = SETUP.kind, SETUP.address, SETUP.results
 MODULE, HAS_LIMITS = "tests.peers.frameworks", SETUP.part == Kind.OPTIONS
 USUAL_RATES = {"raftq": 10_000, "Dramatiq": 2_000, "Celery": 600}
-BACKLOG = Backlog(Path(SETUP.directory), SETUP.scaled(USUAL_RATES[KIND]))
+POLL_SECONDS = 1 if KIND == "Dramatiq" and BROKER.startswith("redis") else 0
+BACKLOG = Backlog(Path(SETUP.directory), SETUP.scaled(USUAL_RATES[KIND]), POLL_SECONDS)
+DRAIN_EVERY = 1 if KIND == "raftq" else 3
+"""Peers differ from raftq by far more than its versions do, so they need fewer of the slices."""
 
 
 def argument() -> str:
@@ -103,8 +106,10 @@ def round_trip():
 def measure():
     tally = Tally()
     with process(BACKLOG.directory, sys.executable, "-m", *WORKER) as worker:
-        for tasks, seconds in BACKLOG.drains(worker.pid, fill, SETUP.long_slices):
-            tally.add(DRAIN, tasks, seconds)
+        BACKLOG.drain(worker.pid, fill)  # This waits for the worker to start, and warms it up.
+        for number in slices(SETUP.slices):
+            if number % DRAIN_EVERY == 0:
+                tally.add(DRAIN, *BACKLOG.drain(worker.pid, fill))
         if HAS_LIMITS and (KIND == "raftq" or RESULTS):
             for _ in slices(SETUP.slices):
                 durations = time_calls(round_trip, SETUP.seconds)

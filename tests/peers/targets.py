@@ -6,7 +6,15 @@ from dataclasses import dataclass
 
 from tests.peers.measuring import CONCURRENT, DRAIN, ONE_CALLER, Kind
 from tests.peers.record import BASELINE, CONTROL, CPU_BASELINE, CURRENT, ONE_NODE, Record, column_of
-from tests.peers.tables import CONTROLLED_ROWS, DURABLE_DRAMATIQ, PLAIN, markdown, ratio, summary
+from tests.peers.tables import (
+    CONTROLLED_ROWS,
+    DURABLE_DRAMATIQ,
+    PLAIN,
+    control_ratio,
+    markdown,
+    ratio,
+    summary,
+)
 
 TOLERANCE = 0.05
 """How much raftq may differ from itself, and how much slower than the baseline it may be."""
@@ -50,11 +58,12 @@ class Target:
         return f"{self.low:g} to {self.high:g}" if self.low else f"at most {self.high:g}"
 
 
+CONTROLS = tuple(
+    Target(table, row, column_of(CURRENT, CONTROL), 1 - TOLERANCE, 1 + TOLERANCE)
+    for table, row in CONTROLLED_ROWS.values()
+)
 TARGETS = (
-    *(
-        Target(table, row, column_of(CURRENT, CONTROL), 1 - TOLERANCE, 1 + TOLERANCE)
-        for table, row in CONTROLLED_ROWS.values()
-    ),
+    *CONTROLS,
     Target("plain", PLAIN, column_of(CURRENT, CPU_BASELINE), high=1.05),
     Target("frameworks", ONE_CALLER, "Celery + Redis, fsync", low=1.6, column=ONE_NODE),
     *(
@@ -64,6 +73,12 @@ TARGETS = (
     Target("result_ttl", DRAIN, DURABLE_DRAMATIQ, low=4),
     Target("transports", CONCURRENT, "native", low=0.25, column="HTTP"),
 )
+
+
+def is_noisy(record: Record, table: str) -> bool:
+    """Return whether raftq differs from itself by more than the tolerance in a table."""
+    ratios = [control_ratio(record, table, each.row) for each in CONTROLS if each.table == table]
+    return any(found and abs(found.value - 1) > TOLERANCE for found in ratios)
 
 
 def is_rate(row: str) -> bool:

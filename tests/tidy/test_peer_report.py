@@ -5,7 +5,7 @@ from tests.peers.measuring import DRAIN, ONE_CALLER, Kind
 from tests.peers.plan import TABLES
 from tests.peers.record import BASELINE, CONTROL, CURRENT, ONE_NODE, REVISIONS, Record, column_of
 from tests.peers.tables import DURABLE_DRAMATIQ, ENQUEUE, FAILOVER, PLAIN, page_tables, ratio
-from tests.peers.targets import TARGETS, targets_table
+from tests.peers.targets import TARGETS, is_noisy, targets_table
 
 MACHINE = {"processor": "P", "cores": 2, "file_system": "xfs", "python": "3.15", "versions": []}
 OLD, AGAIN = column_of(CURRENT, BASELINE), column_of(CURRENT, CONTROL)
@@ -47,6 +47,8 @@ def test_a_rate_may_be_five_percent_below_the_baseline(record, rate, expected):
 def test_raftq_must_be_neither_faster_nor_slower_than_itself(record, rate, expected):
     add_rounds(record, "frameworks", DRAIN, {AGAIN: [100], CURRENT: [rate]})
     assert result(record, DRAIN, AGAIN) == expected
+    assert is_noisy(record, "frameworks") == (expected == "MISSED")
+    assert not is_noisy(record, "steps")
 
 
 def test_a_rate_needs_its_peer_and_must_reach_a_multiple_of_it(record):
