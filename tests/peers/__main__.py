@@ -5,6 +5,7 @@ It also compares raftq with itself and with earlier releases, and prints which t
 
 import argparse
 import os
+import re
 import sys
 import tempfile
 import time
@@ -62,9 +63,9 @@ def peer_versions() -> list[str]:
     with suppress(OSError, NotMeasured):
         printed = output_of(find_program("redis-server"), "--version")
         found.append("Redis " + printed.split("v=")[1].split()[0])
-    with suppress(OSError, NotMeasured), tempfile.TemporaryDirectory() as home:
-        printed = output_of(find_program("rabbitmqctl"), "version", HOME=home)
-        found.append(f"RabbitMQ {printed.split()[-1]}")
+    with suppress(NotMeasured):  # `rabbitmqctl version` would leave a daemon running.
+        path = os.path.realpath(find_program("rabbitmq-server"))
+        found += [f"RabbitMQ {number}" for number in re.findall(r"_server-([\d.]+)", path)]
     return found
 
 

@@ -34,14 +34,16 @@ def fill(tally, has_results, numbers):
         tally.add("sent by 8 threads, for results /s", len(numbers), time.monotonic() - began_at)
 
 
-def drain(tally, processes, *, has_results):
-    row = f"drained by {processes} processes{', with results' * has_results} /s"
+def drain(tally, processes, keeps_results):
     command = ["celery", "-A", "tests.peers.bridges", "worker", "--concurrency", processes]
     wait_for_turn()  # Starting the worker must not disturb another program's slice.
     with process(BACKLOG.directory, sys.executable, "-m", *command) as worker:
-        BACKLOG.drain(worker.pid, partial(fill, Tally(), has_results))  # This is a warm-up.
-        for _ in slices(SETUP.long_slices):
-            tally.add(row, *BACKLOG.drain(worker.pid, partial(fill, tally, has_results)))
+        BACKLOG.drain(worker.pid, partial(fill, Tally(), True))  # This is a warm-up.
+        for has_results in keeps_results:
+            row = f"drained by {processes} processes{', with results' * has_results} /s"
+            for _ in slices(SETUP.long_slices):
+                tally.add(row, *BACKLOG.drain(worker.pid, partial(fill, tally, has_results)))
+        wait_for_turn()  # Nor must stopping it.
 
 
 def measure():
@@ -52,9 +54,8 @@ def measure():
         durations = time_calls(send, SETUP.seconds)
         tally.add("sent by one thread /s", len(durations), sum(durations))
         tally.add_durations("sent by one thread", durations)
-    drain(tally, 2, has_results=False)
-    drain(tally, 2, has_results=True)
-    drain(tally, 8, has_results=True)
+    drain(tally, 2, keeps_results=(False, True))
+    drain(tally, 8, keeps_results=(True,))
     return tally.rows()
 
 

@@ -3,6 +3,7 @@
 The part is `STEADY`, or a kind of task that is measured in a backlog. By default, all kinds are.
 """
 
+import random
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from pathlib import Path
 from pydantic import BaseModel
 from tests.peers.measuring import RATES, STEADY, Kind, Setup, Tally
 from tests.peers.processes import cpu_seconds, family_of, process
-from tests.peers.slices import report, slices
+from tests.peers.slices import report, slices, wait_for_turn
 
 from raftq import App, Client
 from raftq.selftest.bench import machine
@@ -81,9 +82,11 @@ def backlog_costs(kinds, repeats, roles):
         for kind in kinds:
             run_backlog(client, kind, BATCH)
         flushed = background.submit(time.sleep, HISTORY_FLUSH_SECONDS)
-        for number in slices(repeats * len(kinds)):
+        # In a fixed order, the same kind would always pay for the first snapshot.
+        for kind in [kind for _ in range(repeats) for kind in random.sample(kinds, len(kinds))]:
+            wait_for_turn()
             flushed.result()
-            kind, before = kinds[number % len(kinds)], cpu_of(roles)
+            before = cpu_of(roles)
             run_backlog(client, kind, tasks)
             flushed = background.submit(add_after_flush, kind, before)
         flushed.result()
