@@ -9,7 +9,6 @@ import signal
 import threading
 import time
 from contextlib import suppress
-from queue import SimpleQueue
 from typing import Final, Literal
 
 from raftq.app.errors import LimitReached
@@ -25,6 +24,7 @@ from raftq.client.interrupts import clear_in_thread, thread_traceback
 from raftq.common import started_programs
 from raftq.worker.executors.thread_bridge import LoopBridge
 from raftq.worker.executors.timed_run import GRACE_SECONDS, TaskExecutor, TimedRun
+from raftq.worker.executors.work_queue import WorkQueue
 
 _log = logging.getLogger(__name__)
 _REQUEUE_DELAY_SECONDS: Final = 2.0
@@ -50,7 +50,7 @@ class ThreadExecutor(TaskExecutor):
         super().__init__(worker_loop, grace_seconds=grace_seconds, is_debugged=is_debugged)
         self.size = size
 
-        self._runs: SimpleQueue[_ThreadRun | None] = SimpleQueue()
+        self._runs: WorkQueue[_ThreadRun | None] = WorkQueue()
         self._unfinished: set[_ThreadRun] = set()
         """There are at least as many unfinished attempts as busy threads."""
         self._threads: list[threading.Thread] = []
