@@ -71,6 +71,18 @@ class CallReader(Protocol):
     def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
 
 
+def is_complete(packed: Envelope) -> bool:
+    """Return whether a call needs nothing from the cluster. Keep this in step with
+    `complete_call`."""
+    extras = packed.extras
+    return (
+        not extras.is_json
+        and extras.takes is None
+        and packed.name != WHEN_FAILED
+        and extras.failure_of is None
+    )
+
+
 async def complete_call(
     app: CallReader, client: AsyncClient, run: Run, packed: Envelope
 ) -> Envelope:

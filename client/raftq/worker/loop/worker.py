@@ -426,13 +426,16 @@ class Worker:
         self, leases: Sequence[LeasedTask], requested_at: float, now: float
     ) -> list[AttemptLease]:
         new: list[AttemptLease] = []
+        # The runs share these bound methods, which leaves fewer objects for the collector to scan.
+        report_progress, on_waiting = self._leases.report_progress, self._on_waiting
+        watch_feed = self._feeds.watch
         for lease in leases:
             run = Run._of(lease)
             # The callbacks take the token. A reference to the lease would form a cycle per task,
             # which only the garbage collector could free.
-            run.tell = partial(self._leases.report_progress, run.token)
-            run.wait_for = partial(self._on_waiting, run.token)
-            run._watch_feed = self._feeds.watch
+            run.tell = partial(report_progress, run.token)
+            run.wait_for = partial(on_waiting, run.token)
+            run._watch_feed = watch_feed
             held = AttemptLease(run.token, run=run, must_begin=lease.must_begin, received_at=now)
             held.accepts_background_ack = lease.combines_waits  # One release introduced both.
             self._leases.add(held, requested_at)
