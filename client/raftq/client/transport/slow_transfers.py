@@ -6,8 +6,7 @@ transfer, they would send the same data again behind its first copy, and might n
 """
 
 import math
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Final
 
@@ -16,17 +15,12 @@ from msgspec import Struct
 _seconds_max: Final = ContextVar("raftq_slow_transfer_seconds_max", default=0.0)
 
 
-@contextmanager
-def allow_slow_transfers(seconds_max: float = math.inf) -> Generator[None]:
+def allow_slow_transfers(seconds_max: float = math.inf) -> AbstractContextManager[object]:
     """Count the timeout of each call in a block from the latest progress of its transfer.
 
     `seconds_max` is what remains of the application's own timeout, if it has one.
     """
-    token = _seconds_max.set(seconds_max)
-    try:
-        yield
-    finally:
-        _seconds_max.reset(token)
+    return _seconds_max.set(seconds_max)  # The token resets the variable when the block ends.
 
 
 class IdleTimeout(Struct, frozen=True, gc=False):
