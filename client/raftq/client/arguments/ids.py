@@ -20,6 +20,8 @@ AnyId: TypeAlias = UUID | bytes | str | HasId
 
 def task_id(id: AnyId) -> bytes:
     """Return the 16 bytes of a task id, or raise InvalidRequest."""
+    if type(id) is bytes and len(id) == _ID_BYTES:
+        return id
     given: object = getattr(id, "id", id)
     if isinstance(given, UUID):
         return given.bytes

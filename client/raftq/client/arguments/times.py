@@ -45,7 +45,9 @@ def seconds(duration: Duration) -> float:
         >>> seconds("1m30s")
         90.0
     """
-    if isinstance(duration, timedelta):
+    if type(duration) is float:
+        value = duration
+    elif isinstance(duration, timedelta):
         value = duration.total_seconds()
     elif isinstance(duration, str):
         value = _seconds_of(duration)
@@ -78,9 +80,12 @@ def milliseconds(duration: Duration) -> int:
     """Return a duration in whole milliseconds, rounded up."""
     if type(duration) is int and duration >= 0:
         return 1_000 * duration
+    value = seconds(duration) * 1_000
+    if value.is_integer():  # `round` with digits is slow, because it formats the number.
+        return int(value)
     # Round first, so that 0.29 s is 290 ms and not 290.00000000000006. Four digits is the limit,
     # because a float holds a year only to a few millionths of a millisecond.
-    return math.ceil(round(seconds(duration) * 1_000, 4))
+    return math.ceil(round(value, 4))
 
 
 def in_words(milliseconds: int) -> str:
