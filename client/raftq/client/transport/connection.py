@@ -244,10 +244,9 @@ class Connection(asyncio.Protocol):
 
     def _send_given_up(self) -> None:
         ids, self._given_up = self._given_up, []
-        if ids:
-            self._last_id += 1  # The reply is ignored.
-            request = GiveUp(limits.TIMEOUT_MS_DEFAULT, ids)
-            self._write(codec.encode([0, self._last_id, GIVE_UP, request]))
+        self._last_id += 1  # The reply is ignored.
+        request = GiveUp(limits.TIMEOUT_MS_DEFAULT, ids)
+        self._write(codec.encode([0, self._last_id, GIVE_UP, request]))
 
     def abandon(self, future: asyncio.Future[object]) -> None:
         """Drop a call whose caller is no longer waiting."""
@@ -393,8 +392,10 @@ class Connection(asyncio.Protocol):
 
     def _flush(self) -> None:
         try:
-            self._send_batches()
-            self._send_given_up()
+            if self._batches:
+                self._send_batches()
+            if self._given_up:
+                self._send_given_up()
             self._flush_is_scheduled = False
             outbox, self._outbox = self._outbox, []
             if self._transport is not None and not self.is_lost:
