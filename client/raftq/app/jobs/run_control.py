@@ -1,7 +1,7 @@
 """The interface through which a running task reaches its worker."""
 
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 from uuid import UUID
@@ -89,15 +89,17 @@ class Running(Protocol):
 current_run: Final[ContextVar[Running | None]] = ContextVar("raftq_run", default=None)
 item_lost_data: Final[ContextVar[list[str] | None]] = ContextVar("raftq_item", default=None)
 """Collects the notices about the result of one batch item, which do not concern the others."""
+_NOTHING_TO_REPORT: Final = nullcontext()
+
+
+def waiting_for(ids: Sequence[UUID]) -> AbstractContextManager[None]:
+    """If a task is running, report to its worker that it is waiting for other tasks."""
+    run = current_run.get()
+    return _NOTHING_TO_REPORT if run is None else _reported_wait(run, ids)
 
 
 @contextmanager
-def waiting_for(ids: Sequence[UUID]) -> Generator[None]:
-    """If a task is running, report to its worker that it is waiting for other tasks."""
-    run = current_run.get()
-    if run is None:
-        yield
-        return
+def _reported_wait(run: Running, ids: Sequence[UUID]) -> Generator[None]:
     run._control.wait_for(ids)
     try:
         yield
