@@ -16,7 +16,7 @@ from raftq.local_cluster import LocalCluster
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
 
-ENQUEUE_CALLS_MAX = {"plain": 90, "options and a model": 139}
+ENQUEUE_CALLS_MAX = {"plain": 85, "options and a model": 131}
 ROUND_TRIP_CALLS_MAX = {"plain": 374, "options and a model": 456}
 ARGUMENT = "x" * 256
 

@@ -71,9 +71,8 @@ class CallReader(Protocol):
     def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
 
 
-def is_complete(packed: Envelope) -> bool:
-    """Return whether a call needs nothing from the cluster. Keep this in step with
-    `complete_call`."""
+def _is_complete(packed: Envelope) -> bool:
+    """Return whether a call needs nothing from the cluster, so `complete_call` has no work."""
     extras = packed.extras
     return (
         not extras.is_json
@@ -96,6 +95,8 @@ async def complete_call(
         RequeueTask: The cluster is unavailable, or a failure callback's workflow was retried.
         RunFailed: The cluster no longer has the data.
     """
+    if _is_complete(packed):
+        return packed
     bytes_max = app._codecs.payload_bytes_max
     try:
         with allow_slow_transfers():

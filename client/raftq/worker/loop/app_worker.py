@@ -18,7 +18,6 @@ from raftq.app.execution.app_attempts import (
     decode_call,
     encode_stop,
     encode_success,
-    is_complete,
     prepare_run,
     readable_reason,
     resolve_prepared,
@@ -171,9 +170,7 @@ class AppWorker:
                 raise RequeueTask(
                     "the task is for another framework's worker", delay, is_known=True
                 )
-            completed = packed
-            if not is_complete(packed):
-                completed = await complete_call(self._app, self._client, run, packed)
+            completed = await complete_call(self._app, self._client, run, packed)
             try:
                 invocation = prepare_run(self._app, run, completed, packed.extras.takes is not None)
             except RunFailed, InvalidArguments:
