@@ -134,7 +134,9 @@ def main() -> None:
     print(targets_table(record))
     for table, problems in record.problems.items():
         for column, reason in problems.items():
-            print(f"The table {table} is not published, because {column} failed: {reason}")
+            print(f"In the table {table}, {column} failed: {reason}")
+        if not record.is_complete(table):
+            print(f"The table {table} is therefore not published.")
     if not (asked.no_publish or record.settings["is_partial"]):
         publish_peers(record)
     sys.exit(1 if record.problems else 0)

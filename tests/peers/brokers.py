@@ -52,9 +52,14 @@ async def nats(address, queue):
         stream = connection.jetstream(timeout=30)
 
         async def consume(got):
-            async for message in (await stream.subscribe(queue, durable="w")).messages:
-                got(message.data)
-                await message.ack()
+            subscription = await stream.subscribe(queue, durable="w")
+            try:
+                async for message in subscription.messages:
+                    got(message.data)
+                    await message.ack()
+            finally:  # The server would continue to deliver, which the other brokers do not.
+                await subscription.unsubscribe()
+                await stream.delete_consumer(queue, "w")
 
         yield _each(lambda payload: stream.publish(queue, payload)), consume
 

@@ -3,6 +3,7 @@
 The part is `STEADY`, or a kind of task that is measured in a backlog. By default, all kinds are.
 """
 
+import math
 import random
 import sys
 import time
@@ -93,17 +94,24 @@ def backlog_costs(kinds, repeats, roles):
     return tally.rows()
 
 
+def offer(rate, seconds):
+    began_at = time.monotonic()
+    for number in range(round(rate * seconds)):
+        time.sleep(max(began_at + number / rate - time.monotonic(), 0))
+        limited.enqueue(TEXT)
+    time.sleep(max(began_at + seconds - time.monotonic(), 0))
+
+
 def steady_costs(roles):
     """Return the cores and memory in use while evenly spaced tasks arrive, and no caller waits."""
-    tally, seconds = Tally(), 4 * SETUP.seconds
+    tally, seconds = Tally(), HISTORY_FLUSH_SECONDS * math.ceil(4 * SETUP.seconds)
     time.sleep(HISTORY_FLUSH_SECONDS)
     for rate in RATES:
         for _ in slices(SETUP.long_slices):
-            before, began_at = cpu_of(roles), time.monotonic()
-            for number in range(round(rate * seconds)):
-                time.sleep(max(began_at + number / rate - time.monotonic(), 0))
-                limited.enqueue(TEXT)
-            time.sleep(max(began_at + seconds - time.monotonic(), 0))
+            if rate:  # Otherwise the first flush of the history would come after the slice.
+                offer(rate, HISTORY_FLUSH_SECONDS / 2)
+            before = cpu_of(roles)
+            offer(rate, seconds)
             for role, after in cpu_of(roles).items():
                 # The planned duration keeps a cluster that falls behind from looking cheaper.
                 tally.add(f"{rate}/s: {role}, cores", after - before[role], seconds)

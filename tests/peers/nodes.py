@@ -6,15 +6,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from threading import Lock
 
 from tests.peers.processes import output_of, process
 from tests.support.real_nodes.secured import SecuredCluster
 
 from raftq.local_cluster import LocalCluster, NodeProcess, free_ports
-
-_STDOUT_LOCK = Lock()
-"""A `SecuredCluster` redirects `sys.stdout` to read its token, and clusters start in threads."""
 
 
 @dataclass(frozen=True)
@@ -67,8 +63,7 @@ def _run_with(python: str, node: NodeProcess) -> None:
 @contextmanager
 def running(python: str, layout: Layout, directory: Path) -> Generator[dict[str, object]]:
     """Run the nodes of an interpreter's raftq, and yield the fields of `Setup` that locate them."""
-    with _STDOUT_LOCK:
-        cluster = (SecuredCluster if layout.has_tls else LocalCluster)(directory, size=layout.nodes)
+    cluster = (SecuredCluster if layout.has_tls else LocalCluster)(directory, size=layout.nodes)
     with ExitStack() as stack:
         if layout.delay_ms:
             cluster.nodes = [_DelayedNode(cluster, n) for n in range(1, layout.nodes + 1)]

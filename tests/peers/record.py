@@ -18,6 +18,10 @@ def column_of(label: str, version: str) -> str:
     return label if version == CURRENT else f"{label} [{version}]"
 
 
+def _is_baseline(column: str) -> bool:
+    return column.endswith(tuple(column_of("", version) for version in REVISIONS))
+
+
 @dataclass
 class Record:
     """The raw figures of a run.
@@ -47,6 +51,10 @@ class Record:
     def values(self, table: str, column: str, row: str) -> list[float]:
         return self.figures.get(table, {}).get(column, {}).get(row, [])
 
+    def is_complete(self, table: str) -> bool:
+        """Return whether every column that is published was measured in every round."""
+        return all(map(_is_baseline, self.problems.get(table, ())))
+
     def published_over(self, earlier: Record) -> Record:
         """Return the complete tables of this run without their baselines, plus the earlier ones.
 
@@ -55,14 +63,13 @@ class Record:
         published = Record(
             {}, dict(earlier.figures), {}, dict(earlier.machines), dict(earlier.commands)
         )
-        baselines = tuple(column_of("", version) for version in REVISIONS)
         for table, columns in self.figures.items():
-            if table in self.problems:
+            if not self.is_complete(table):
                 continue
             published.machines[table] = self.machines[table]
             published.commands[table] = self.commands[table]
             published.figures[table] = {
-                column: rows for column, rows in columns.items() if not column.endswith(baselines)
+                column: rows for column, rows in columns.items() if not _is_baseline(column)
             }
         return published
 

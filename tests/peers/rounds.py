@@ -17,8 +17,6 @@ from tests.peers.slices import Program, Rows, alternate
 
 from raftq.client import RaftqError
 
-_CONCURRENT_STARTS = 3
-
 
 def measure_round(
     table: Table, pythons: Mapping[str, str], *, slices: int, seconds: float
@@ -49,7 +47,12 @@ def measure_round(
     with ExitStack() as all_stacks:
         for stack in stacks.values():
             all_stacks.enter_context(stack)
-        with ThreadPoolExecutor(_CONCURRENT_STARTS) as pool:
-            list(pool.map(start, random.sample(table.contenders, len(table.contenders))))
+        # RabbitMQ starts slowly, so the peers start together. A `SecuredCluster` must start alone,
+        # because it replaces this process's environment and output while it creates its token.
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(start, [each for each in table.contenders if each.is_peer]))
+        for contender in random.sample(table.contenders, len(table.contenders)):
+            if not contender.is_peer:
+                start(contender)
         problems |= alternate(programs, random)
     return {column: programs[column].rows for column in stacks if column not in problems}, problems

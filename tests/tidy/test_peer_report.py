@@ -105,6 +105,7 @@ def test_a_table_that_lacks_a_peer_is_not_published(record):
     record.add("frameworks", CURRENT, {DRAIN: 900.0})
     record.add("kinds", CURRENT, {PLAIN: 100.0})
     record.problems["frameworks"] = {"Celery + Redis": "redis-server is not installed"}
+    record.problems["kinds"] = {OLD: "a node exited"}
     assert record.published_over(Record({})).figures.keys() == {"kinds"}
 
 
