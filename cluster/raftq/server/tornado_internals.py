@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from tornado.http1connection import HTTP1ConnectionParameters
-from tornado.iostream import IOStream
+from tornado.iostream import IOStream, StreamClosedError
 from tornado.tcpserver import TCPServer
 
 
@@ -33,6 +33,18 @@ class DrainingTcpServer(TCPServer):
         self.ssl_options = context
 
 
+def start_read(read: Callable[..., Awaitable[bytes]], *arguments: object) -> Awaitable[bytes]:
+    """Call a stream's read method, and raise StreamClosedError if the client's TLS is broken.
+
+    If a read fails at once, Tornado closes the stream but raises the TLS error, which its HTTP
+    server would log as a bug. A read that fails later raises StreamClosedError.
+    """
+    try:
+        return read(*arguments)
+    except ssl.SSLError as error:
+        raise StreamClosedError(error) from None
+
+
 class HeadReadingStream:
     """Wraps the stream of an HTTP connection, so that `read_head` reads each request's head.
 
@@ -43,9 +55,15 @@ class HeadReadingStream:
         self._stream = stream
         self.read_until_regex = read_head
         # Every request uses these, and `__getattr__` is slow.
-        self.read_bytes, self.write = stream.read_bytes, stream.write
+        self.write = stream.write
         self.closed, self.set_close_callback = stream.closed, stream.set_close_callback
         stream.set_nodelay(True)
+
+    def read_bytes(self, num_bytes: int, partial: bool = False) -> Awaitable[bytes]:
+        return start_read(self._stream.read_bytes, num_bytes, partial)
+
+    def read_until(self, delimiter: bytes, max_bytes: int | None = None) -> Awaitable[bytes]:
+        return start_read(self._stream.read_until, delimiter, max_bytes)
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._stream, name)

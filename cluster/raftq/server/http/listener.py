@@ -40,7 +40,12 @@ from raftq.server.admission.pacer import IterationQuota, Pacer
 from raftq.server.closing import close_with_message
 from raftq.server.http import problems
 from raftq.server.http.handler import IDEMPOTENCY_KEY, ClientConnection, HttpContext
-from raftq.server.tornado_internals import DrainingTcpServer, HeadReadingStream, disable_keep_alive
+from raftq.server.tornado_internals import (
+    DrainingTcpServer,
+    HeadReadingStream,
+    disable_keep_alive,
+    start_read,
+)
 
 _STARTS_PER_ITERATION: Final = 32
 _TORNADO_BYTES_MAX: Final = 2**62
@@ -112,7 +117,8 @@ class BoundedHttpServer(DrainingTcpServer, HTTPServerConnectionDelegate):
         is_first, client.is_first_request = client.is_first_request, False
         # Also match after any `max_bytes` + 1 bytes. Tornado's own limit would close the stream.
         regex += b"|(?<=(?s:.){%d})" % (max_bytes + 1)
-        head = await client.stream.read_until_regex(_NOT_HTTP + b"|" + regex if is_first else regex)
+        pattern = _NOT_HTTP + b"|" + regex if is_first else regex
+        head = await start_read(client.stream.read_until_regex, pattern)
         if is_first and re.match(_NOT_HTTP, head):
             error, status = _protocol_error(head), None
         elif len(head) > max_bytes:
