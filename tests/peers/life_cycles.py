@@ -12,15 +12,22 @@ async def measure(setup):
     async def enqueue(payloads):
         await client.enqueue_many("unserved", payloads)
 
+    async def lease_all(count):
+        """Lease a number of tasks. One of several concurrent calls may receive fewer."""
+        leases = []
+        async with asyncio.timeout(60):
+            while missing := count - len(leases):
+                leases += await client.lease("q", worker="w", count=missing, wait=1)
+        return leases
+
     async def batched_life_cycle(payloads):
         await client.enqueue_many("q", payloads)
-        leases = await client.lease("q", worker="w", count=len(payloads))
-        assert len(leases) == len(payloads)
+        leases = await lease_all(len(payloads))
         await client.ack_many([AckItem(lease.token) for lease in leases])
 
     async def single_life_cycle(payloads):
         await client.enqueue("q", payloads[0])
-        (lease,) = await client.lease("q", worker="w")
+        (lease,) = await lease_all(1)
         await client.ack(lease.token)
 
     loads = {
