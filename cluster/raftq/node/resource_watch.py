@@ -139,6 +139,7 @@ _UNTOUCHED_BYTES: Final = 24 * limits.MIB
 _SLOW_CHECK_SECONDS: Final = 1.0
 """How often the limit and the child processes are read."""
 _PRIVATE_KIB: Final = re.compile(rb"^Private_Dirty: +(\d+) kB", re.MULTILINE)
+_LINE_BYTES_MAX: Final = 256
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -182,6 +183,9 @@ class _Free(NamedTuple):
     """The part of `in_pools` that a forked child does not touch."""
 
 
+_NOTHING_FREE: Final = _Free()
+
+
 class NodeMemory:
     """Measures a node and its children. `system` is the directory with `proc` and `sys`.
 
@@ -199,10 +203,11 @@ class NodeMemory:
         self.system = system
         self.state = state
 
-        self._free = _Free()  # This caches `_measure_free` until `_check_heap_at`.
+        self._free = _NOTHING_FREE  # This caches `_measure_free` until `_check_heap_at`.
         self._check_heap_at = -1.0
         self._proc = system / "proc"
         self._statm = self._proc / "self/statm"
+        self._is_statm_found = False
         self._limit_files = _cgroup_limit_files(system)
         self._allowed = self._children_bytes = 0  # The memory limit and the child processes' use.
         self._slow_check_at = -1.0  # This is when to read those two again; -1 means at once.
@@ -213,13 +218,13 @@ class NodeMemory:
 
         The last one includes the copy that the next snapshot will make.
         """
-        if self._statm.exists():
+        if self._has_statm():
             yield from self._measure()
             yield self._used_with_copy(), self._allowed
 
     def used_without_copy(self) -> Iterator[tuple[int, int]]:
         """Yield the same, but count only the copies that are being made now."""
-        if self._statm.exists():
+        if self._has_statm():
             yield from self._measure()
             free = self._free_near_limit()
             busy_bytes = self._with_children(len(ForkedChild.running), free.in_unused_pools)
@@ -231,23 +236,27 @@ class NodeMemory:
 
     def may_fork(self) -> bool:
         """Return whether another copy of the state fits. A `ulimit` applies to each process."""
-        if not self._statm.exists():
+        if not self._has_statm():
             return True
         self._measure()
         unused_bytes = self._free_near_limit().in_unused_pools
         peak_bytes = self._with_children(len(ForkedChild.running) + 1, unused_bytes)
         return peak_bytes + limits.WORKING_ROOM_BYTES <= self._allowed
 
+    def _has_statm(self) -> bool:
+        self._is_statm_found = self._is_statm_found or self._statm.exists()
+        return self._is_statm_found
+
     def _measure(self) -> list[tuple[int, int]]:
         """Read the current figures, and return (used, limit) for each `ulimit` that is set."""
-        address_space, self._resident, self._file_backed, _, _, data, *_ = (
-            int(pages) * _PAGE_BYTES for pages in self._statm.read_bytes().split()
-        )
+        address_space, self._resident, self._file_backed, _, _, data, *_ = [
+            int(pages) * _PAGE_BYTES for pages in _read_line(self._statm).split()
+        ]
         if (now := self._clock()) >= self._slow_check_at:
             self._slow_check_at = now + _SLOW_CHECK_SECONDS
-            texts = [path.read_text().strip() for path in self._limit_files]
+            texts = [_read_line(path).strip() for path in self._limit_files]
             physical = os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES
-            cgroup_limits = [int(text) for text in texts if text.isdecimal()]
+            cgroup_limits = [int(text) for text in texts if text.isdigit()]
             self._allowed = min([physical, *cgroup_limits])
             threshold_bytes = self._allowed * limits.MEMORY_SHORT_PERCENT // 100
             self._children_bytes = self._measure_children(threshold_bytes - self._resident)
@@ -271,6 +280,8 @@ class NodeMemory:
         """Return the resident memory with that of the history process and of some forks."""
         if self.state is None:
             return self._resident + self._children_bytes
+        if not forks:
+            return self._resident + max(self._children_bytes, _HISTORY_BYTES)
         # A forked child changes every reference count, which copies the object's page. Mapped
         # files, idle modules and large buffers (`bulk_bytes`) stay shared.
         shared_bytes = self._file_backed + _UNTOUCHED_BYTES + self.state().bulk_bytes
@@ -281,7 +292,7 @@ class NodeMemory:
         """Measuring is slow, so it is skipped unless a copy of every page would not fit."""
         worst_case_bytes = 2 * self._resident + _HISTORY_BYTES
         is_near = 100 * worst_case_bytes > self._allowed * limits.MEMORY_SHORT_PERCENT
-        return self._measure_free() if is_near and self.state is not None else _Free()
+        return self._measure_free() if is_near and self.state is not None else _NOTHING_FREE
 
     def _used_of_ulimit(self, mapped_bytes: int, limit_bytes: int, *, has_grown: bool) -> int:
         """Estimate how much of a limit on mapped memory is used."""
@@ -295,7 +306,7 @@ class NodeMemory:
         )
         if mapped_bytes > full_from_bytes and has_grown:
             self._check_heap_at = -1.0  # What was free at the last measurement has been used.
-        free = self._measure_free() if is_near else _Free()
+        free = self._measure_free() if is_near else _NOTHING_FREE
         # malloc's heap and Python's pools rarely unmap memory. Unless their free memory is
         # subtracted, a node whose queues have drained would reject new tasks forever.
         combined_estimate = needed_bytes - free.in_heap - free.in_pools
@@ -323,7 +334,7 @@ class NodeMemory:
         with suppress(OSError):  # The event loop's thread starts all children.
             for pid in (self._proc / "thread-self/children").read_text().split():
                 with suppress(OSError):  # The child has exited.
-                    pages = (self._proc / pid / "statm").read_text().split()[1]
+                    pages = _read_line(f"{self._proc}/{pid}/statm").split()[1]
                     resident_bytes[pid] = int(pages) * _PAGE_BYTES
         if (upper_bound := sum(resident_bytes.values())) <= spare_bytes / 2:
             return upper_bound
@@ -336,6 +347,15 @@ class NodeMemory:
                 sizes = _PRIVATE_KIB.findall((self._proc / pid / name).read_bytes())
                 return sum(map(int, sizes)) * limits.KIB
         return 0
+
+
+def _read_line(path: Path | str) -> bytes:
+    """Read a one-line file of the kernel, with half of the system calls of `Path.read_bytes`."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, _LINE_BYTES_MAX)
+    finally:
+        os.close(descriptor)
 
 
 def _headroom_bytes(limit_bytes: int) -> int:

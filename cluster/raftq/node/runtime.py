@@ -115,6 +115,12 @@ class MemoryTrimmer:
             self._trim(0)
 
 
+class _NodeLoop(asyncio.SelectorEventLoop):
+    """Reads the same clock as its base class, without a Python call. A request reads it often."""
+
+    time = staticmethod(time.monotonic)
+
+
 class LoopMonitor(DefaultSelector):
     """A selector that measures how long the event loop runs between polls for I/O.
 
@@ -143,4 +149,4 @@ class LoopMonitor(DefaultSelector):
         return longest
 
     def new_loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.SelectorEventLoop(self)
+        return _NodeLoop(self)
