@@ -290,7 +290,9 @@ class Journal:
         dropped = self._dropped.pop(0) if self._dropped else None
         if dropped is not None:
             self._first_segment = dropped + 1
-        extent = Extent(self._first_segment, self._locations.segments[-1].sequence)
+        extent = None
+        if next_segment is not None or dropped is not None:
+            extent = Extent(self._first_segment, self._locations.segments[-1].sequence)
         self._job = SyncJob(
             self._files,
             self.directory,
@@ -299,7 +301,7 @@ class Journal:
             wrote_bytes=batch_bytes,
             next_segment=next_segment,
             dropped=None if dropped is None else segment_name(dropped),
-            extent=None if next_segment is None and dropped is None else extent,
+            extent=extent,
             is_padded=is_padded,
         )
         return self._job
@@ -320,8 +322,10 @@ class Journal:
             # it would look like a torn write. This record is that proof, and needs no sync of its
             # own.
             self._buffered_bytes += HEAD_BYTES
-            with suppress(NoSpace):
+            try:
                 self._write(encode_record(self._seed, SYNCED, 0, 0, self._covered_bytes))
+            except NoSpace:
+                return  # The rest of the record precedes the next batch.
 
     def close(self) -> None:
         """Close the files. Changes that are not durable may be lost."""

@@ -5,9 +5,10 @@ extent that includes it are durable before anything is written to it. A segment 
 after the extent excludes it.
 """
 
-from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from raftq.protocol.errors import SyncFailed
 from raftq.protocol.limits import KIB
@@ -17,15 +18,13 @@ from raftq.storage.segment import Extent, write_extent
 _SMALL_BYTES: Final = 64 * KIB
 
 
-@dataclass(slots=True, eq=False)
-class SyncJob:
+class SyncJob(msgspec.Struct, eq=False):
     """Syncs a written batch, then creates and removes segments. It shares no state with the
     loop."""
 
     files: Files
     directory: Path
     file: WritableFile | None
-    _: KW_ONLY
     sequence: int
     wrote_bytes: int
     next_segment: tuple[str, bytes] | None

@@ -5,7 +5,7 @@ job is resumed. Nothing runs concurrently.
 """
 
 from collections.abc import Callable
-from typing import Generic, NoReturn, TypeVar, cast
+from typing import Any, Generic, NoReturn, TypeVar
 
 from greenlet import getcurrent, greenlet
 
@@ -20,11 +20,8 @@ class PausableJob(Generic[Result]):
         """The greenlet is reused, because creating one costs forty times a small log entry."""
         self._do: Callable[[], Result] | None = None
         self._results: list[Result] = []
-
-    @property
-    def is_idle(self) -> bool:
+        self.is_idle = True
         """Whether no function is partly executed."""
-        return self._do is None
 
     def resume(self, do: Callable[[], Result]) -> bool:
         """Resume the paused function, or else start `do`. Return whether it has finished.
@@ -34,18 +31,18 @@ class PausableJob(Generic[Result]):
         if self._stack is None:
             self._stack = _Stack(_serve)
             self._stack.switch()  # It runs until it waits for its first function.
-        if self._do is None:
-            self._do = do
+        if self.is_idle:
+            self._do, self.is_idle = do, False
         self._stack.parent = getcurrent()  # The caller may itself be a pausable job.
         try:
-            results = self._stack.switch(self._do)
+            results: list[Result] | None = self._stack.switch(self._do)
         except BaseException:
             self.abandon()
             raise
         if results is None:
             return False
-        self._do = None
-        self._results = cast("list[Result]", results)
+        self._do, self.is_idle = None, True
+        self._results = results
         return True
 
     def take(self) -> Result:
@@ -55,6 +52,7 @@ class PausableJob(Generic[Result]):
     def abandon(self) -> None:
         """Abandon the paused function."""
         self._do = self._stack = None
+        self.is_idle = True
 
 
 class _Stack(greenlet):
@@ -68,12 +66,12 @@ def _serve() -> NoReturn:
     """
     results: list[object] = []
     while True:
-        do = cast("Callable[[], object]", _switch_back(results))
+        do: Callable[[], object] = _switch_back(results)
         results = [do()]  # `take` empties this list.
         del do
 
 
-def _switch_back(results: list[object] | None) -> object:
+def _switch_back(results: list[object] | None) -> Any:
     """Switch to the caller of `resume`, with the result or with None for a pause."""
     parent = getcurrent().parent
     assert parent is not None, "the event loop has no stack"

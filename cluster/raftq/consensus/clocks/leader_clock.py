@@ -187,6 +187,8 @@ class LeaderClock:
                 (low + self._held_jumps.get(voter, 0), high + self._held_jumps.get(voter, 0))
                 for voter, (low, high) in self._readings.items()
             ]
+        if not readings:
+            return own
         lows, highs = [own], [own]
         for low, high in readings:
             lows.append(int(now_ms + low))

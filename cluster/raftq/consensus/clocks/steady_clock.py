@@ -43,7 +43,7 @@ class SteadyClock:
         uptime_ms = int(self._uptime() * 1_000)
         jump_ms = wall_ms - uptime_ms - self._offset_ms
         held_jump_ms = 0
-        if self._distrusts(jump_ms, wall_ms, uptime_ms):
+        if abs(jump_ms) > JUMP_MS and self._distrusts_jump(wall_ms, uptime_ms):
             # A backward jump passes but keeps the offset, so that its reversal is not a jump.
             held_jump_ms = max(jump_ms, 0)
         else:
@@ -55,8 +55,8 @@ class SteadyClock:
         self.held_jump_ms = held_jump_ms
         return wall_ms - held_jump_ms
 
-    def _distrusts(self, jump_ms: int, wall_ms: int, uptime_ms: int) -> bool:
-        if abs(jump_ms) <= JUMP_MS or abs(wall_ms - self._cluster_ms()) <= JUMP_MS:
+    def _distrusts_jump(self, wall_ms: int, uptime_ms: int) -> bool:
+        if abs(wall_ms - self._cluster_ms()) <= JUMP_MS:
             return False
         if self._jumped_at_ms is None:
             self._jumped_at_ms = uptime_ms

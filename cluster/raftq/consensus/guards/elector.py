@@ -177,7 +177,7 @@ class Elector:
             self._led_term = None
             self._fail_reads()
             self._deadline = now + self._timeout()
-        if self.silence > _UNRESPONSIVE_TIMEOUTS * self._times.timeout:
+        if now - self._leader_contact_at > _UNRESPONSIVE_TIMEOUTS * self._times.timeout:
             self.leader_is_silent = True
         if now >= self._deadline and self._may_campaign:
             self._start_pre_vote(now)
@@ -202,12 +202,13 @@ class Elector:
         self.heartbeat_round += 1
         self._sent_at[self.heartbeat_round] = now
         self._sent_at.pop(self.heartbeat_round - ROUNDS_TIMED_MAX, None)
-        for peer in self.quorum.others:
+        heartbeat = Heartbeat(self._raft.term, self.heartbeat_round)
+        for peer in self._quorum.others:
             progress = self._progress[peer]
             if progress.match_index > progress.sampled_match_index:
                 progress.active_at = now
             progress.sampled_match_index = progress.match_index
-            self._send(peer, Heartbeat(self._raft.term, self.heartbeat_round))
+            self._send(peer, heartbeat)
 
     def _start_pre_vote(self, now: float) -> None:
         self._deadline = now + self._pause()
@@ -266,12 +267,13 @@ class Elector:
         if type(message) is AppendEntriesResponse:
             return True
         raft = self._raft
-        if _needs_disk_write(message, raft.term) and not self._health.can_persist:
+        own_term = raft.term
+        if _needs_disk_write(message, own_term) and not self._health.can_persist:
             return False
         match message:
             case AppendEntries() | SnapshotPart():
-                if message.term < raft.term:
-                    self._send(peer, StaleTermResponse(raft.term))
+                if message.term < own_term:
+                    self._send(peer, StaleTermResponse(own_term))
                     return False
                 self._record_leader_contact()
             case RequestVote(term=term, is_transfer=is_transfer):
@@ -316,9 +318,10 @@ class Elector:
                     self._grants.add(peer)
                     self._elect_if_granted()
             case Heartbeat(term=term, round=round_):
-                if term < raft.term:
-                    self._send(peer, StaleTermResponse(raft.term))
-                elif term == raft.term and raft.leader == peer:
+                own_term = raft.term
+                if term < own_term:
+                    self._send(peer, StaleTermResponse(own_term))
+                elif term == own_term and raft.leader == peer:
                     self._respond_to_leader(peer, round_)
             case HeartbeatResponse(term=term, round=round_, wall_at_ms=wall_at_ms):
                 is_current = raft.is_leader and term == raft.term == self._led_term
@@ -328,7 +331,7 @@ class Elector:
                     progress.active_at = self._clock()
                 if message.has_waiters:
                     self._reader_seen_at = self._clock()
-                if is_current and peer in self.quorum.counted:
+                if is_current and peer in self._quorum.counted:
                     progress.confirmed_round = max(round_, progress.confirmed_round)
                     round_trip = progress.active_at - self._sent_at.get(round_, -inf)
                     self._clocks.record_clock(peer, wall_at_ms, round_trip * 1_000)

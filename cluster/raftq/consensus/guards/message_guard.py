@@ -108,10 +108,10 @@ class Guard:
     @property
     def has_commit_updates(self) -> bool:
         """Whether a follower has yet to be sent the current commit index."""
-        commit_index = self._raft.commit_index
-        return self._raft.is_leader and any(
-            peer.sent_commit_index not in (None, commit_index) for peer in self._progress.values()
-        )
+        if not self._raft.is_leader:
+            return False
+        sent = {peer.sent_commit_index for peer in self._progress.values()}
+        return not sent <= {None, self._raft.commit_index}
 
     def flush_commit_updates(self, *, repeated: bool = False) -> None:
         """Send the AppendEntries without entries that were held back. A timer calls this.

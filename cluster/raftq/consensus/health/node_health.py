@@ -65,7 +65,7 @@ class NodeHealth:
     @property
     def can_append(self) -> bool:
         """Whether new log entries become durable."""
-        return self.can_persist and not self.is_full
+        return self.can_persist and not self._journal_lacks_space()
 
     @property
     def may_lead(self) -> bool:

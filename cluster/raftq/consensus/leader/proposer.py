@@ -280,6 +280,8 @@ class Proposer:
 
     def expire(self, now: float) -> None:
         """Fail the commands whose deadline has passed."""
+        if self.is_idle:
+            return
         overdue = [item for item in self._unanswered() if item.deadline <= now]
         _fail(overdue, lambda: CommitTimeout("not committed before the deadline"))
         if any(item.deadline <= now for item in self._waiting):

@@ -60,7 +60,12 @@ class DataDirectories:
 
     def others(self, members: MemberList) -> tuple[str, ...]:
         """Return the members that last connected with a directory other than the listed one."""
-        return tuple(peer for peer in members.members if self.is_another(peer, members))
+        others = [
+            peer
+            for peer, member in members.members.items()
+            if peer in self._hellos and member.directory not in ("", self._hellos[peer].directory)
+        ]
+        return tuple(others)
 
     def replaced(self, index: int, members: MemberList) -> list[str]:
         """Return the peers that last connected with a directory that the list at `index`

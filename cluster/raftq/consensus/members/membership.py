@@ -183,7 +183,7 @@ class Membership:
     def follow(self) -> bool:
         """Update the links to match the member list, and return whether they changed."""
         index, committed = self.history.at(self._engine.commit_index)
-        if committed is self.current and committed is self._linked and not self._guests:
+        if committed is self.history.current and committed is self._linked and not self._guests:
             return False  # The common case, which must be cheap.
         linked = committed
         if committed is not self.current:
@@ -232,7 +232,7 @@ class Membership:
 
         There is one link per node id, so such a peer would otherwise keep the real member out.
         """
-        for peer in self._directories.unaccepted(self.current):
+        for peer in self._directories.unaccepted(self.history.current):
             if self._links.is_linked(peer):
                 self._links.end(peer)
 
@@ -428,6 +428,8 @@ class Membership:
 
     def end_probations(self) -> None:
         """Notify the peers that have caught up that they may vote. A leader's timer calls this."""
+        if not self.trust.untrusted:
+            return
         if not self.is_settled or self.with_directories() != self.current:
             return
         for peer in self.trust.untrusted:
@@ -441,6 +443,5 @@ class Membership:
         """Return whether an entry is needed to raise the entry version or to end a probation."""
         if self.entry_version > self._applied_version():
             return True
-        reachable = self._links.reachable()
-        is_any_connected = any(reachable.get(peer) for peer in self.trust.untrusted)
+        is_any_connected = any(map(self._links.is_linked, self.trust.untrusted))
         return is_any_connected and self.trust.waits_for_entry(self._engine.log.last_index)

@@ -6,29 +6,27 @@ matching prefix, so that PySyncObj sees only entries that it lacks and truncates
 (Raft paper, figure 2: "if an existing entry conflicts with a new one").
 """
 
-from dataclasses import dataclass
 from typing import TypeAlias
+
+import msgspec
 
 from raftq.consensus.peers.messages import AppendEntries
 from raftq.consensus.raft.raft_log import RaftLog
 
 
-@dataclass(frozen=True, slots=True)
-class Deliver:
+class Deliver(msgspec.Struct, frozen=True):
     """Pass this message to the engine, because it continues our verified log."""
 
     message: AppendEntries
 
 
-@dataclass(frozen=True, slots=True)
-class RejectAppend:
+class RejectAppend(msgspec.Struct, frozen=True):
     """The message does not match our log, so the leader should resend from `next_index`."""
 
     next_index: int
 
 
-@dataclass(frozen=True, slots=True)
-class Acknowledge:
+class Acknowledge(msgspec.Struct, frozen=True):
     """The log already has these entries. Acknowledge `last_index` and keep the unverified rest."""
 
     last_index: int

@@ -6,13 +6,14 @@ its own copy too early. The leader's fsync can then overlap with replication.
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+
+import msgspec
 
 from raftq.consensus.peers.messages import AppendEntriesResponse
 from raftq.storage.journal import Journal
 
 
-class _Held(NamedTuple):
+class _Held(msgspec.Struct, frozen=True):
     journal_sequence: int
     peer: str
     message: AppendEntriesResponse

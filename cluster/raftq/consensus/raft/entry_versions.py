@@ -79,7 +79,7 @@ def is_new_cluster(log: RaftLog) -> bool:
 def check_versions(entries: Iterable[tuple[bytes, int, int]]) -> None:
     """Raise `StorageError` if a newer raftq wrote one of the (command, index, term) entries."""
     for command, index, _ in entries:
-        if command[:1] != bytes([ENTRY_COMMAND]):
+        if not command or command[0] != ENTRY_COMMAND:
             continue
         version = entry_version(memoryview(command)[1:])
         if version not in ENTRY_VERSIONS_READABLE:

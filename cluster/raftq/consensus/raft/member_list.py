@@ -6,6 +6,7 @@ its own type. A *learner* receives the log but, unlike a *voter*, counts towards
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 import msgspec
@@ -41,17 +42,17 @@ class _Stored(msgspec.Struct, array_like=True, frozen=True):
     members: dict[str, Member]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class MemberList:
     """The members of the cluster, by id."""
 
     members: Mapping[str, Member]
 
-    @property
+    @cached_property
     def voters(self) -> tuple[str, ...]:
         return tuple(sorted(node for node, member in self.members.items() if member.is_voter))
 
-    @property
+    @cached_property
     def learners(self) -> tuple[str, ...]:
         return tuple(sorted(node for node, member in self.members.items() if not member.is_voter))
 
@@ -137,17 +138,11 @@ class MemberHistory:
         self._loaded = self._base
         self._in_log: list[tuple[int, MemberList]] = []
         self._was_cleared = False
+        self.current = bootstrap
+        self.index = 0
+        """The log index of the current list, or 0 for the bootstrap list."""
         self.on_change: Callable[[], None] = lambda: None
         """Called in the middle of a log operation when the current list changes."""
-
-    @property
-    def current(self) -> MemberList:
-        return self._newest()[1]
-
-    @property
-    def index(self) -> int:
-        """The log index of the current list, or 0 for the bootstrap list."""
-        return self._newest()[0]
 
     def at(self, index: int) -> tuple[int, MemberList]:
         """Return the (index, list) that applied at a log index."""
@@ -161,6 +156,9 @@ class MemberHistory:
         """Return the encoded list that applied at a log index, for a snapshot."""
         return encode_list(*self.at(index))
 
+    def _update_current(self) -> None:
+        self.index, self.current = self._newest()
+
     def _newest(self) -> tuple[int, MemberList]:
         return self._in_log[-1] if self._in_log else self._base
 
@@ -171,6 +169,7 @@ class MemberHistory:
         is_list = command[:1] == _TYPE
         if is_list:
             self._in_log.append((index, decode_list(command[1:])[1]))
+            self._update_current()
         if is_list or self._was_cleared:
             self._was_cleared = False
             self.on_change()
@@ -179,6 +178,7 @@ class MemberHistory:
         """Drop the lists from an index on, because the log was truncated."""
         if self._in_log and self._in_log[-1][0] >= index:
             self._in_log = [change for change in self._in_log if change[0] < index]
+            self._update_current()
             self.on_change()
 
     def dropped_before(self, index: int) -> None:
@@ -196,4 +196,5 @@ class MemberHistory:
         `on_change` is delayed until the next entry, because the engine cannot handle an empty log.
         """
         self._base, self._in_log = self._loaded, []
+        self._update_current()
         self._was_cleared = True

@@ -63,6 +63,9 @@ class Environment:
     """Seconds that keep counting while the host is suspended. Defaults to `clock`."""
     preserve: Callable[[int], Awaitable[None]] | None = None
     """Copies the data directory before the state of that generation is replaced."""
+    jitter: Callable[[], float] | None = None
+    """Uniform numbers in [0, 1) for the election timeout, which each message from the leader
+    restarts. Defaults to `random`, which may need a system call."""
 
 
 def bootstrap_list(config: ReplicaConfig, identity: DataDir) -> MemberList:

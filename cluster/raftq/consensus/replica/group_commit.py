@@ -8,7 +8,6 @@ the thread has started, and at most `_START_SECONDS`.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
@@ -178,7 +177,7 @@ class _Job:
         self.has_started.acquire()
         self.has_ended = Lock()
         self.has_ended.acquire()
-        self._waits = deque([None] if waits else [])
+        self._waits = [None] if waits else []
 
     def settle(self) -> bool:
         """Atomically end the blocking wait, and return whether this call ended it.

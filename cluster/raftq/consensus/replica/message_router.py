@@ -327,7 +327,7 @@ class MessageRouter:
         peer start again."""
         return bool(self._transfers) or (
             self._engine.is_leader
-            and any(peer.match_index < peer.catch_up_index for peer in self._progress.values())
+            and any([peer.match_index < peer.catch_up_index for peer in self._progress.values()])
         )
 
     def activity_of(self, peer: str) -> str | None:

@@ -5,7 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from random import SystemRandom
+from random import Random, SystemRandom
 from typing import Final
 
 from raftq.consensus.background.forked_child import DelayedChild, Precondition
@@ -67,6 +67,7 @@ def open_replica(
         clock=asyncio.get_running_loop().time,
         wall_ms=lambda: time.time_ns() // 1_000_000,
         random=random,
+        jitter=Random().random,
         offload=sync_thread,
         background=child,
         uptime=partial(time.clock_gettime, _UPTIME),

@@ -100,7 +100,10 @@ class RaftReplica:
             disk.identity,
             command_at=lambda index: self.log.command_at(index),
             open_log=disk.journal.open_segments,
+            on_install=self._on_state_installed,
         )
+        self.machine: Machine = self.state.machine
+        self.base_index = self.state.base_index
         history = MemberHistory(bootstrap_list(config, disk.identity))
         self.log = RaftLog(
             disk.journal, disk.vote, disk.snapshots.read_meta(), sync_each=False, members=history
@@ -178,7 +181,7 @@ class RaftReplica:
             probation,
             self.health,
             clock=environment.clock,
-            random=environment.random.random,
+            random=environment.jitter or environment.random.random,
             send=self.router.send,
         )
         self.membership = Membership(
@@ -364,14 +367,6 @@ class RaftReplica:
     # ------------------------------------------------------------ contract.Replica
 
     @property
-    def machine(self) -> Machine:
-        return self.state.machine
-
-    @property
-    def base_index(self) -> int:
-        return self.state.base_index
-
-    @property
     def wall_ms(self) -> int:
         return self.clock.wall_ms
 
@@ -541,7 +536,11 @@ class RaftReplica:
 
     @property
     def members(self) -> MemberList:
-        return self.membership.current
+        return self.log.members.current
+
+    @property
+    def member_ids(self) -> list[str]:
+        return sorted([self.config.node, *self.membership.quorum.others])
 
     @property
     def directory_id(self) -> str:
@@ -574,6 +573,8 @@ class RaftReplica:
     def _on_proposals(self) -> None:
         self._write_entries()
         self._plan_timer()
+        if self.log.sync_each and self.proposer.entries_in_flight:
+            self._committing.run_unless_scheduled()  # A single voter receives no acks.
 
     def _write_entries(self) -> None:
         """Pass new entries to the peers and the disk, which process them in parallel."""
@@ -588,10 +589,7 @@ class RaftReplica:
             proposer.flush()
             self.links.flush()
             self._proposed_at = self._now()
-        if self.log.sync_each:
-            if not proposer.is_idle:
-                self._committing.schedule()  # A single voter receives no acks.
-        elif self.log.journal.needs_sync:
+        if not self.log.sync_each and self.log.journal.needs_sync:
             # A leader with several entries in flight must not block on the fsync.
             self.commit.start(may_wait=proposer.entries_in_flight <= 1)
 
@@ -675,6 +673,7 @@ class RaftReplica:
     def _coordinate(self) -> None:
         if not self._is_running:
             return
+        self.links.cork()
         try:
             self.links.check_liveness(self._now())
             if self.router.is_installing:
@@ -687,9 +686,13 @@ class RaftReplica:
             if not self.failed.done():
                 self._tick()
                 self._write_entries()
+            if self.log.sync_each and not self.proposer.is_idle:
+                self._committing.schedule()
             self._plan_timer()
         except Exception as error:
             self.stop_with(error)
+        finally:
+            self.links.flush()
 
     def _tick(self) -> None:
         engine = self.engine
@@ -734,8 +737,8 @@ class RaftReplica:
         """Stop permanently if this node's state differs from that of a majority."""
         divergence = self.divergence.check(
             self.machine,
-            self.applied_index,
-            self.members,
+            self.engine.applied_index,
+            self.log.members.current,
             is_between_entries=self.engine.is_between_entries,
         )
         if divergence is None:
@@ -783,7 +786,7 @@ class RaftReplica:
             self.log,
             self.state,
             self.snapshotter,
-            applied_index=self.applied_index,
+            applied_index=self.engine.applied_index,
             is_sending=self.router.is_sending_snapshot,
         )
         if is_due and self._may_snapshot:
@@ -818,6 +821,9 @@ class RaftReplica:
         if self.leadership.is_leader:
             seconds = min(seconds, due_seconds(self.machine, self.clock))
         return seconds
+
+    def _on_state_installed(self) -> None:
+        self.machine, self.base_index = self.state.machine, self.state.base_index
 
     def on_entry(self, index: int, entry: bytes) -> Applied:
         """Apply a committed entry and notify the listener."""

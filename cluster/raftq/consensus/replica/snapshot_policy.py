@@ -63,9 +63,11 @@ def _frees_scarce_space(log: RaftLog, state: ReplicatedState, snapshotter: Snaps
     A node that rejects writes has a log that hardly grows, so the usual thresholds would never be
     reached, and deleted values and finished tasks would occupy the disk forever.
     """
+    stored_bytes = snapshotter.state_bytes + log.payload_bytes
+    if stored_bytes < _FREED_BYTES_MIN:
+        return False
     needed_bytes = state.machine.snapshot_bytes
-    freed_bytes = snapshotter.state_bytes + log.payload_bytes - needed_bytes
-    if freed_bytes < max(_FREED_BYTES_MIN, needed_bytes // 4):
+    if stored_bytes - needed_bytes < max(_FREED_BYTES_MIN, needed_bytes // 4):
         return False
     left_bytes = snapshotter.free_bytes() - needed_bytes
     return limits.JOURNAL_RESERVE_BYTES < left_bytes < limits.DISK_RESERVE_BYTES

@@ -25,10 +25,13 @@ class ReplicatedState:
         *,
         command_at: Callable[[int], bytes],
         open_log: Callable[[], list[int]],
+        on_install: Callable[[], None] = lambda: None,
     ) -> None:
         self._identity = identity
         self._command_at = command_at
         self._open_log = open_log
+        self._on_install = on_install
+        """Called when `machine` and `base_index` have changed."""
 
         self.payloads = self.new_payloads()
         self.spill_files: SpillFiles | None = None
@@ -74,6 +77,7 @@ class ReplicatedState:
         self.payloads.close()
         self.machine, self.payloads = machine, payloads
         self.base_index = index
+        self._on_install()
         self.hashes.restart(index, machine.state_hash)
         self.check_identity()
 

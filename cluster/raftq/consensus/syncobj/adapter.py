@@ -81,6 +81,10 @@ class MemberNode(Node, int):
     def __new__(cls, id: str) -> Self:
         return int.__new__(cls, crc32(id.encode()) or 1)
 
+    def __ne__(self, other: object) -> bool:
+        """A follower compares the sender of each message with its leader, the same object."""
+        return self is not other and not self == other
+
 
 class DrivenSyncObj(SyncObj):
     """A `SyncObj` whose driver applies the entries, so that nothing is ever unpickled."""

@@ -147,6 +147,8 @@ class Engine:
         install_hooks(log, snapshots)
         nodes = [self._node(peer) for peer in peers]
         self._raft = DrivenSyncObj(self, MemberNode(node), nodes, conf, self._transport)
+        self.applied_index: int = self._raft.raftLastApplied
+        """A copy of PySyncObj's index, which only applying and loading a snapshot change."""
 
     # ------------------------------------------------------------ driving
 
@@ -233,6 +235,7 @@ class Engine:
             log.add(*last)
         log.record_commit_index(last.index)
         self._raft.skip_to(last.index)
+        self.applied_index = last.index
 
     def transfer_to(self, peer: str) -> None:
         """Ask a peer to start an election, unless it lacks part of the log."""
@@ -247,10 +250,6 @@ class Engine:
     @property
     def commit_index(self) -> int:
         return self._raft.raftCommitIndex
-
-    @property
-    def applied_index(self) -> int:
-        return self._raft.raftLastApplied
 
     @property
     def is_between_entries(self) -> bool:
@@ -421,11 +420,11 @@ class Engine:
                 # is unknown.
                 return
             case _:
-                self._outbox.outgoing(peer, from_pysyncobj(message, self.term))
+                self._outbox.outgoing(peer, from_pysyncobj(message, self._raft.raftCurrentTerm))
 
     def apply_committed(self) -> None:
         """Apply as many committed entries as fit into one event-loop iteration."""
-        last = min(self.commit_index, self.log.last_index)
+        last = min(self._raft.raftCommitIndex, self.log.last_index)
         while (index := self.applied_index + 1) <= last and self.failure is None:
             if (self.wants_snapshot or self.is_replacing_state) and self.is_between_entries:
                 return
@@ -436,6 +435,7 @@ class Engine:
                 self.failure = self.failure or error
                 return
             self._raft.record_applied(index, self.log.term_at(index), self._applying.take())
+            self.applied_index = index
 
     def _apply_next(self) -> object:
         index = self.applied_index + 1
@@ -476,6 +476,7 @@ class Engine:
 
     def snapshot_loaded(self) -> None:
         """Raise any error that PySyncObj swallowed, before it acknowledges the snapshot."""
+        self.applied_index = self._raft.raftLastApplied
         if self.failure is None and self.applied_index != self._loaded_index:
             self.failure = StorageError(
                 f"the log could not be continued after the snapshot of entry {self._loaded_index}; "

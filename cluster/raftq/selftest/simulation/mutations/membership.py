@@ -67,6 +67,7 @@ def _list_in_log() -> list[Patch]:
         history = self.log.members
         if getattr(history, "applied_index", 0) != self.applied_index:
             history.applied_index = self.applied_index
+            history._update_current()
             history.on_change()
 
     return [(MemberHistory, "_newest", newest), wrapping(Engine, "tick", tick_and_apply)]
