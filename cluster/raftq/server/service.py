@@ -521,7 +521,7 @@ class Service:
         """Propose a command, count its queues as used, and offer new tasks to waiting workers."""
         proposed = self._replica.propose(command, deadline, idempotency_key)
         self._expiry.on_proposed(command)
-        if self.waiters.waiting and isinstance(command, Enqueue | EnqueueParts):
+        if self.waiters.waiting and isinstance(command, (Enqueue, EnqueueParts)):
             self.waiters.on_enqueue(command)
         return proposed
 
@@ -594,7 +594,8 @@ class Service:
             self.erasing.on_applied(applied)
         self.events.on_applied(applied)
         self.waiters.on_applied(applied)
-        self.queries.results.on_applied(applied)
+        if self.queries.results.waiting:
+            self.queries.results.on_applied(applied)
         if applied.emitted or self.feeds.is_used:
             self.feeds.on_applied(applied)
         if applied.written:

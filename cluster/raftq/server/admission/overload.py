@@ -6,7 +6,9 @@ All other commands overtake them, so that accepted work finishes.
 import asyncio
 from collections import Counter, OrderedDict
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from raftq.common.congestion import WAIT_SHARE, CongestionWindow, Ticket
 from raftq.consensus.contract import Replica
@@ -29,7 +31,7 @@ _LAST_RETRY_MS: Final = 2_500
 """A caller with less time left is advised to wait this long, because its retry could time out."""
 
 
-class _Request(NamedTuple):
+class _Request(msgspec.Struct, frozen=True):
     command: ClientCommand
     deadline: float
     key: IdempotencyKey | None
@@ -74,7 +76,7 @@ class LoadShedder:
     def _resume(
         self, request: _Request, answer: asyncio.Future[Reply], admitted: asyncio.Future[bool]
     ) -> None:
-        command, deadline, key, identity, ticket = request
+        command, deadline, key, identity, ticket = msgspec.structs.astuple(request)
         self._held[identity] -= 1
         if not self._held[identity]:
             del self._held[identity]
@@ -94,9 +96,9 @@ class LoadShedder:
             outcome.add_done_callback(partial(_copy_outcome, answer))
 
     def _start(self, request: _Request) -> asyncio.Future[Reply]:
-        command, deadline, key, identity, ticket = request
+        identity, ticket = request.identity, request.ticket
         try:
-            proposed = self._propose(command, deadline, key)
+            proposed = self._propose(request.command, request.deadline, request.key)
         except BaseException:
             self._window.leave(ticket, self._loop.time(), False)
             raise

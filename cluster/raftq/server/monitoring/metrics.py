@@ -34,6 +34,7 @@ from raftq.server.presence.workers import Workers
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _QUEUES_SHOWN_MAX: Final = 200
 _NAMES_SHOWN_MAX: Final = 200
+_CALLS_PER_BATCH: Final = 64
 _SECONDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10)
 _FINDINGS: Final[dict[str, tuple[list[str], str]]] = {
     "failing_task": (["name"], "1 if a quarter of a task's attempts, and at least five, fail."),
@@ -78,6 +79,7 @@ class Metrics:
         # `labels` validates its arguments and takes a lock, which is too slow for every call.
         self._counter_of = cache(self._calls.labels)
         self._timer_of = cache(self._durations.labels)
+        self._unrecorded: list[tuple[Counter, Histogram, float]] = []
         self._replica = replica
         self._reads: LongReads[dict[str, int]] = LongReads(replica)
         self._workers = workers
@@ -86,8 +88,16 @@ class Metrics:
         self._findings: list[TaskFinding] = []
 
     def count_call(self, op: str, code: str, seconds: float) -> None:
-        self._counter_of(op, code).inc()
-        self._timer_of(op).observe(seconds)
+        """Count a finished call. Recording calls in batches is cheaper, because caches are warm."""
+        self._unrecorded.append((self._counter_of(op, code), self._timer_of(op), seconds))
+        if len(self._unrecorded) >= _CALLS_PER_BATCH:
+            self._record_calls()
+
+    def _record_calls(self) -> None:
+        calls, self._unrecorded = self._unrecorded, []
+        for counter, timer, seconds in calls:
+            counter.inc()
+            timer.observe(seconds)
 
     def count_rejection(self, listener: str, reason: str) -> None:
         """Count a rejected client. Both labels are fixed strings, so cardinality is bounded."""
@@ -143,6 +153,7 @@ class Metrics:
     def _render(
         self, census: QueueCensus | None, queues: Sequence[str], stalls: dict[str, int]
     ) -> bytes:
+        self._record_calls()
         families = [*self._registry.collect(), *self._of_replica(census, queues, stalls)]
         if self._problems is not None:
             families += _of_history(self._problems.history, self._findings, self._replica.wall_ms)

@@ -162,6 +162,7 @@ class NativeConnection:
         self._output = Buffer(self._memory, self._disconnect)
         self._may_read = asyncio.Event()
         self._may_read.set()
+        self._is_reading_paused = False
         self._has_handshake = False
         self._hidden: HiddenFields | None = None
         self._is_released = False
@@ -186,7 +187,9 @@ class NativeConnection:
                 await self._handle_backlog()
                 if not self._has_capacity():
                     self._may_read.clear()
+                    self._is_reading_paused = True
                     await self._may_read.wait()
+                    self._is_reading_paused = False
         except StreamClosedError:
             pass
         except RaftqError as error:
@@ -422,7 +425,8 @@ class NativeConnection:
         del self.running[running.call_id]
         self._memory.call_bytes -= running.size_bytes
         self._active_at = self._loop.time()
-        self._resume_reading()
+        if self._is_reading_paused:
+            self._resume_reading()
         if self.grant.audits(running.name, running.call):
             self._service.audit.on_answer(self.grant.name, self._host, running.call, answer)
         if answer.cancelled():
@@ -439,7 +443,7 @@ class NativeConnection:
             self._execute(running, may_have_happened=isinstance(error, OutcomeUnknown))
 
     def _resume_reading(self) -> None:
-        if not self._may_read.is_set() and self._has_capacity():
+        if self._has_capacity():
             self._may_read.set()
 
     def _has_capacity(self) -> bool:
@@ -515,8 +519,9 @@ class NativeConnection:
         if self._output.counted_bytes:
             self._output.resize(self.unsent_bytes)
         self._active_at = self._loop.time()
-        self._resume_reading()
-        if self._subscriptions is not None:
+        if self._is_reading_paused:
+            self._resume_reading()
+        if self._subscriptions is not None and self._subscriptions.waits_for_client:
             self._subscriptions.on_written()
 
     async def _close_with_error(self, error: RaftqError) -> None:

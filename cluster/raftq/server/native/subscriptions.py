@@ -68,6 +68,8 @@ class NativeSubscriptions:
         self._open: dict[int, _OpenSubscription] = {}
         """By the subscription number that the client chose."""
         self._drained = asyncio.Event()
+        self.waits_for_client = False
+        """Whether a subscription may be waiting for `on_written`."""
         self._is_closed = False
 
     def handle(self, call_id: int, method: bytes, params: msgspec.Raw) -> None:
@@ -157,6 +159,7 @@ class NativeSubscriptions:
         """Wait until the client has read most of its output, or raise `EventsLost` if it stalls."""
         while self._sender.unsent_bytes > limits.EVENTS_UNSENT_BYTES_MAX and not self._is_closed:
             self._drained.clear()
+            self.waits_for_client = True
             try:
                 async with asyncio.timeout(_STALL_SECONDS):
                     await self._drained.wait()
@@ -164,6 +167,7 @@ class NativeSubscriptions:
                 raise subscription.too_slow(_STALL_SECONDS) from None
 
     def on_written(self) -> None:
+        self.waits_for_client = False
         self._drained.set()
 
     def close(self) -> None:

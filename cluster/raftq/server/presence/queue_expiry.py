@@ -10,7 +10,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
@@ -76,7 +78,7 @@ class UnusedQueues:
                 self.due[name] = 0
 
 
-class _LastGrant(NamedTuple):
+class _LastGrant(msgspec.Struct, frozen=True):
     token: int
     requested_queues: Sequence[str]
 

@@ -17,10 +17,10 @@ import contextlib
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from raftq.consensus.contract import Replica
 from raftq.core.machine import Machine
@@ -56,8 +56,7 @@ _TIMER_SLACK_SECONDS: Final = 0.002
 """Wall time has whole milliseconds, which must not move a timer on every enqueue."""
 
 
-@dataclass(slots=True, eq=False)
-class _Waiter:
+class _Waiter(Struct, eq=False):
     call: LeaseCall
     request: tuple[str, str]
     deadline: float
@@ -65,10 +64,11 @@ class _Waiter:
     future: asyncio.Future[Reply]
     linger_ms: int
     timer: asyncio.TimerHandle | None = None
+    on_done: Callable[[object], None] | None = None
+    """The future's callback. Like `timer`, it is set only while the call waits in its queues."""
 
 
-@dataclass(slots=True)
-class _Proposals:
+class _Proposals(Struct):
     """The proposals for one request id that have not been applied yet."""
 
     in_flight: int = 0
@@ -215,13 +215,15 @@ class LeaseWaiters:
             else:
                 waiters.append(waiter)
         waiter.timer = self._loop.call_at(waiter.wait_ends_at, complete, waiter.future, Leased([]))
-        waiter.future.add_done_callback(lambda _: self._remove(waiter))
+        waiter.on_done = lambda _: self._remove(waiter)
+        waiter.future.add_done_callback(waiter.on_done)
 
     def _remove(self, waiter: _Waiter) -> None:
-        if waiter.timer is None:
+        if waiter.timer is None or waiter.on_done is None:
             return
         waiter.timer.cancel()
-        waiter.timer = None
+        waiter.future.remove_done_callback(waiter.on_done)
+        waiter.timer = waiter.on_done = None
         self.waiting -= 1
         del self._waiting[waiter.request]
         for queue in dict.fromkeys(waiter.call.queues):
@@ -236,7 +238,8 @@ class LeaseWaiters:
             self._drop_waiters_of(applied.lapsed)
         if self.gate.is_active:
             self._room.on_applied(self._replica.machine, applied)
-        self.on_ready(applied.ready)
+        if applied.ready:
+            self.on_ready(applied.ready)
 
     def _drop_waiters_of(self, workers: Sequence[str]) -> None:
         """End the waits of workers whose leases expired.
@@ -305,7 +308,7 @@ class LeaseWaiters:
             waiter.future.set_exception(error.with_traceback(None))  # Avoid a reference cycle.
             return
         self._proposed.setdefault(waiter.request, _Proposals()).in_flight += 1
-        proposed.add_done_callback(lambda done: self._on_granted(waiter, reservations, done))
+        proposed.add_done_callback(partial(self._on_granted, waiter, reservations))
 
     def _reserve(self, call: LeaseCall) -> list[tuple[QueueName, int]]:
         reservations: list[tuple[QueueName, int]] = []
@@ -330,7 +333,8 @@ class LeaseWaiters:
         reservations: list[tuple[QueueName, int]],
         proposed: asyncio.Future[Reply],
     ) -> None:
-        self._release(reservations)
+        if reservations:
+            self._release(reservations)
         proposals = self._proposed[waiter.request]
         proposals.in_flight -= 1
         if not proposals.in_flight:

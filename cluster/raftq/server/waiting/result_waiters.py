@@ -7,11 +7,10 @@ those that arrive inside a snapshot, so all waits are checked again after a snap
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from raftq.consensus.contract import Replica
 from raftq.core.state.effects import Applied
@@ -29,8 +28,7 @@ def is_finished(status: TaskStatus) -> bool:
     return status.state in FINISHED_STATES
 
 
-@dataclass(slots=True, eq=False)
-class _Wait:
+class _Wait(Struct, eq=False):
     """One waiting call. `end` receives the finished task's status, or None."""
 
     task_id: TaskId
