@@ -86,8 +86,8 @@ class NodeHealth:
             "automatically when the disk recovers"
         )
 
-    def tick(self) -> None:
-        """Log when the disk stalls or is full, and when it recovers."""
+    def tick(self) -> str:
+        """Log when the disk stalls or is full, and when it recovers. Return `problem`."""
         if self.is_full != self._was_full:
             self._was_full = not self._was_full
             if self._was_full:
@@ -102,6 +102,7 @@ class NodeHealth:
                 _log.error("disk_hangs", extra={"seconds": waited, "reason": self.problem})
             else:
                 _log.warning("disk_answers_again")
+        return self.problem if is_stalled or self._was_full else ""
 
     def is_making_progress(self, applied_index: int) -> bool:
         """Return whether an elected leader that is not serving yet is still making progress.

@@ -169,7 +169,7 @@ class RaftLog:
     def command_at(self, index: int) -> bytes:
         """Return an entry's command, or raise `CorruptRecord` if it is damaged."""
         assert self.first_index <= index <= self.last_index, f"entry {index} is not in the log"
-        return self._command(index)
+        return self._newest.get(index) or self._command(index)
 
     def _command(self, index: int) -> bytes:
         command = self._newest.get(index)
@@ -178,7 +178,7 @@ class RaftLog:
         return self.journal.read(index).command if command is None else command
 
     def entry_at(self, index: int) -> LogEntry:
-        term = self.term_at(index)
+        term = self._terms[index - self.first_index]
         command = self._newest.get(index)
         if command is None:
             return StoredEntry(index, term, self._command)

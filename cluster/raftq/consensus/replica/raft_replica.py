@@ -653,7 +653,8 @@ class RaftReplica:
             self._readers_may_continue.set()
         if engine.is_replacing_state and engine.is_between_entries:
             return
-        if engine.applied_index < min(engine.commit_index, self.log.last_index):
+        applied_index = engine.applied_index
+        if applied_index < self.log.last_index and applied_index < engine.commit_index:
             self._committing.schedule()
 
     def _run(self, step: Callable[[], None]) -> None:
@@ -758,10 +759,10 @@ class RaftReplica:
         leadership = self.leadership
         self._retry_on_full_disk(now)
         self.log.remove_dropped_segment()
-        self.health.tick()
+        problem = self.health.tick()
         self.time.tick(now)
         self.resolution.tick(self.links.reachable)
-        self.membership.report_problem(self.health.problem or self.resolution.problem)
+        self.membership.report_problem(problem or self.resolution.problem)
         self.elector.yields_to = leadership.successor_if_unhealthy()
         is_quiet = now - self._proposed_at >= _COMMIT_UPDATE_SECONDS
         self._is_commit_update_due = is_quiet and self.guard.has_commit_updates

@@ -53,12 +53,8 @@ class Timer:
         self._loop = loop
         self._callback = callback
         self._handle: asyncio.TimerHandle | None = None
-        self._is_idle = False
-
-    @property
-    def is_open(self) -> bool:
+        self.is_open = True
         """Whether `plan` can have an effect, because no wake-up or only an idle one is pending."""
-        return self._is_idle or self._handle is None
 
     def plan(self, due_seconds: float | None) -> None:
         """Schedule the next wake-up, or move it earlier.
@@ -66,7 +62,7 @@ class Timer:
         `due_seconds` is the time until the next deadline, or None while work is in progress. An
         overdue deadline is polled at the busy interval.
         """
-        self._is_idle = due_seconds is not None and due_seconds > 0
+        self.is_open = due_seconds is not None and due_seconds > 0
         seconds = BUSY_SECONDS
         if due_seconds is not None and due_seconds > 0:
             seconds = min(max(due_seconds, _SOON_SECONDS), IDLE_SECONDS)
@@ -80,10 +76,11 @@ class Timer:
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
+        self.is_open = True
 
     def _on_time(self) -> None:
         self._handle = None
-        self._is_idle = False
+        self.is_open = True
         self._callback()
 
 

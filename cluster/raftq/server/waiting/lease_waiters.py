@@ -50,6 +50,7 @@ from raftq.server.admission.lease_gate import LeaseGate
 from raftq.server.admission.working_room import WorkingRoom
 from raftq.server.history.local import History
 from raftq.server.waiting.keyed_waiters import KeyedWaiters, complete
+from raftq.server.waiting.wait_timers import WaitTimers
 
 _WAKE_NEXT_SECONDS: Final = 0.05
 _TIMER_SLACK_SECONDS: Final = 0.002
@@ -63,9 +64,9 @@ class _Waiter(Struct, eq=False):
     wait_ends_at: float
     future: asyncio.Future[Reply]
     linger_ms: int
-    timer: asyncio.TimerHandle | None = None
+    timeout_id: int = 0
     on_done: Callable[[object], None] | None = None
-    """The future's callback. Like `timer`, it is set only while the call waits in its queues."""
+    """The future's callback, which is set only while the call waits in its queues."""
 
 
 class _Proposals(Struct):
@@ -95,6 +96,7 @@ class LeaseWaiters:
         """The number of ready tasks per queue that proposed leases are going to take."""
         self._proposed: dict[tuple[str, str], _Proposals] = {}
         self._waiting: dict[tuple[str, str], _Waiter] = {}
+        self._timeouts = WaitTimers()
         self._linger_timers: dict[QueueName, asyncio.TimerHandle] = {}
         self._watchers = Watchers(self._free, self._is_servable)
         self.waiting = 0
@@ -124,7 +126,8 @@ class LeaseWaiters:
             call = call.without_prefetch()
         request, future = (call.worker, call.request_id), self._loop.create_future()
         waiter = _Waiter(call, request, deadline, wait_ends_at, future, linger_ms)
-        self._supersede(waiter)
+        if waiter.request in self._waiting:
+            self._supersede(waiter)
         if self._was_granted(waiter):
             self._propose(waiter, [])
         elif (
@@ -157,10 +160,9 @@ class LeaseWaiters:
 
     def _supersede(self, waiter: _Waiter) -> None:
         """End the wait of the call that this one retries, whose response would not be read."""
-        earlier = self._waiting.get(waiter.request)
-        if earlier is not None:
-            self._remove(earlier)
-            complete(earlier.future, Leased([]))
+        earlier = self._waiting[waiter.request]
+        self._remove(earlier)
+        complete(earlier.future, Leased([]))
 
     def _can_serve(self, call: LeaseCall) -> bool:
         return any(self._free(queue) > 0 for queue in call.queues)
@@ -205,7 +207,8 @@ class LeaseWaiters:
                 )
             )
             return
-        self._supersede(waiter)
+        if waiter.request in self._waiting:
+            self._supersede(waiter)
         self.waiting += 1
         self._waiting[waiter.request] = waiter
         for queue in dict.fromkeys(waiter.call.queues):
@@ -214,16 +217,17 @@ class LeaseWaiters:
                 waiters.appendleft(waiter)
             else:
                 waiters.append(waiter)
-        waiter.timer = self._loop.call_at(waiter.wait_ends_at, complete, waiter.future, Leased([]))
+        end_wait = partial(complete, waiter.future, Leased([]))
+        waiter.timeout_id = self._timeouts.start(waiter.wait_ends_at, end_wait)
         waiter.on_done = lambda _: self._remove(waiter)
         waiter.future.add_done_callback(waiter.on_done)
 
     def _remove(self, waiter: _Waiter) -> None:
-        if waiter.timer is None or waiter.on_done is None:
+        if waiter.on_done is None:
             return
-        waiter.timer.cancel()
+        self._timeouts.cancel(waiter.timeout_id)
         waiter.future.remove_done_callback(waiter.on_done)
-        waiter.timer = waiter.on_done = None
+        waiter.on_done = None
         self.waiting -= 1
         del self._waiting[waiter.request]
         for queue in dict.fromkeys(waiter.call.queues):

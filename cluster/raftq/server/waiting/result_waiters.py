@@ -18,6 +18,7 @@ from raftq.protocol.errors import NotReady
 from raftq.protocol.fields import FINISHED_STATES, TaskId
 from raftq.protocol.replies import TaskStatus
 from raftq.server.waiting.keyed_waiters import KeyedWaiters
+from raftq.server.waiting.wait_timers import WaitTimers
 
 _CHECK_INTERVAL_SECONDS: Final = 0.5
 """The longest delay in detecting a snapshot that is not followed by an entry."""
@@ -42,6 +43,7 @@ class ResultWaiters(KeyedWaiters[TaskId, _Wait]):
         self._replica = replica
         self._base_index = replica.base_index
         self._entries: dict[asyncio.Future[None], int] = {}
+        self._timeouts = WaitTimers()
         self._check_timer: asyncio.TimerHandle | None = None
 
     def watch(
@@ -67,9 +69,13 @@ class ResultWaiters(KeyedWaiters[TaskId, _Wait]):
         wait = _Wait(task_id, after_index, end)
         self._register(until, [task_id], wait)
         self._start_checks()
-        timer = self._loop.call_at(ends_at, end, None)
-        until.add_done_callback(partial(self._unregister, keys=[task_id], timer=timer))
+        timeout_id = self._timeouts.start(ends_at, partial(end, None))
+        until.add_done_callback(partial(self._end_watch, task_id, timeout_id))
         self._check(wait)  # Entries after `after_index` may already have been applied.
+
+    def _end_watch(self, task_id: TaskId, timeout_id: int, until: asyncio.Future[Any]) -> None:
+        self._timeouts.cancel(timeout_id)
+        self._unregister(until, [task_id], None)
 
     async def until_applied(self, index: int, deadline: float) -> None:
         """Wait until this node has applied a log entry.
