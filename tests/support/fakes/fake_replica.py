@@ -68,10 +68,6 @@ class FakeReplica:
     def applied_index(self) -> int:
         return self._index
 
-    @property
-    def member_ids(self) -> list[str]:
-        return sorted(self.view().reachable)
-
     def member_metadata(self) -> dict[str, dict[str, str]]:
         return self.metadata
 

@@ -539,10 +539,6 @@ class RaftReplica:
         return self.log.members.current
 
     @property
-    def member_ids(self) -> list[str]:
-        return sorted([self.config.node, *self.membership.quorum.others])
-
-    @property
     def directory_id(self) -> str:
         """The id that distinguishes this data directory from others with the same node id."""
         return self._disk.identity.directory_id

@@ -57,7 +57,7 @@ class NativeServer(DrainingTcpServer):
     def notify_new_members(self, replica: Replica) -> None:
         """Send clients the addresses that are new since the previous call."""
         previous, metadata = self._member_addresses, replica.member_metadata()
-        members = replica.member_ids
+        members = sorted(replica.view().reachable)
         self._member_addresses = {node: metadata.get(node, {}).get("native") for node in members}
         for node, address in self._member_addresses.items():
             if address and address != previous.get(node):
