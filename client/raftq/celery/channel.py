@@ -224,7 +224,7 @@ class Channel(virtual.Channel):
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         # With a fixed id, a continuation that is sent again after an outage is stored only once.
         task_id = self.url.client.new_id() if sending.is_continuation.get() else None
-        self._send(message, task_id, exchange, routing_key, timeout)
+        self._send(message, task_id, exchange, kind, routing_key, timeout)
         if routing_key == sending.SENT_EVENT:
             sending.is_continuation.set(False)
         eta.release_revoked(self.url, revoked)
@@ -235,11 +235,12 @@ class Channel(virtual.Channel):
         message: Any,
         task_id: bytes | None,
         exchange: str,
+        kind: str,
         routing_key: str,
         timeout: float | None,
     ) -> None:
-        """Send an encoded message through an exchange, or directly to a queue."""
-        client, headers, kind = self.url.client, message["headers"], self.typeof(exchange).type
+        """Send an encoded message through an exchange of type `kind`, or directly to a queue."""
+        client, headers = self.url.client, message["headers"]
         is_follow_up = sending.is_follow_up(exchange or "")
         payload = wrap("kombu", str(headers.get("task") or ""), dumps(message).encode())
         options = self._task_options(message, None if exchange else routing_key)

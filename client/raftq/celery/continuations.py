@@ -122,7 +122,8 @@ def _before_publish(sender: str, body: Any, headers: Any, **_: Any) -> None:
 
 
 def _after_publish(**_: Any) -> None:
-    if not _app.conf.task_send_sent_event:  # Otherwise the channel does it after the event.
+    # With that setting, the channel resets the flag after the event.
+    if sending.is_continuation.get() and not _app.conf.task_send_sent_event:
         sending.is_continuation.set(False)
 
 
