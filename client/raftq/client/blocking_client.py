@@ -10,7 +10,7 @@ from raftq._aliases import released_names
 from raftq.client.arguments.filters import FilterKeywords, reusable
 from raftq.client.arguments.times import Duration
 from raftq.client.async_client import AsyncClient
-from raftq.client.direct_calls import Inline, is_inline
+from raftq.client.direct_calls import Inline
 from raftq.client.events import BlockingEvents, Events
 from raftq.client.loop_thread import LoopThread, is_in_finalizer
 from raftq.client.transport.forks import after_fork, notice_fork
@@ -156,7 +156,7 @@ class Client:
         self._reject_own_thread()
         if self._unusable_reason is not None:
             raise InvalidRequest(self._unusable_reason)
-        if (direct := self._thread.direct) is not None and is_inline(call):
+        if (direct := self._thread.direct) is not None and type(call) is Inline:
             return direct.run(call)
         return self._thread.bridge.run(lambda: call(self._client))
 

@@ -12,7 +12,7 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar
 
 from raftq.client.async_client import AsyncClient, ClusterRoute
 from raftq.client.groups.directory import Directory
@@ -61,10 +61,6 @@ class Inline(Generic[R]):
         return self.call(client)
 
 
-def is_inline(call: object) -> bool:
-    return type(call) is Inline
-
-
 class DirectCalls:
     """The direct connection of one blocking client, and the `CallTransport` on top of it.
 
@@ -97,7 +93,8 @@ class DirectCalls:
                 try:
                     call(self._direct_client).send(None)
                 except StopIteration as finished:
-                    return cast(R, finished.value)
+                    result: R = finished.value
+                    return result
                 raise AssertionError("an inline coroutine awaited the event loop")
             return self._bridge.run(lambda: call(self._client))
         finally:

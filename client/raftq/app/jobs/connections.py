@@ -104,7 +104,8 @@ class Connections:
                 del shared.users[user]
                 if shared.is_for_one_call:
                     self.leave()
-                shared.close_if_unused()
+                if shared.is_released:
+                    shared.close_if_unused()
 
     def _new_blocking(self) -> _SharedClient:
         made = _SharedClient(Client._over(self._new_client()))

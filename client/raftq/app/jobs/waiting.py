@@ -63,7 +63,8 @@ class OutcomeWaiter:
         self._polls: Final[dict[asyncio.Task[_Answer], bytes]] = {}
         self._window = _WINDOW
         self._answered: list[asyncio.Task[_Answer]] = []
-        self._is_answered = asyncio.Event()
+        self._is_answered: asyncio.Event
+        """`_enter_loop` creates it for each event loop."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._situations: dict[bytes, Situation] = {}
         """What is known about each unfinished task, or about its replacement."""

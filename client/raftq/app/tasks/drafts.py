@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 from uuid import UUID
 
-from msgspec import Raw, msgpack, structs
+from msgspec import Raw, convert, msgpack, structs
 
 from raftq._aliases import released_names
 from raftq.app.errors.frozen import entered
@@ -235,7 +235,7 @@ class Draft(Generic[R_co]):
         if made is None:
             job = Job(self._app, self.id, self._decode)
         else:
-            job = Job(self._app, UUID(bytes=made.id), self._decode, made.created)
+            job = Job(self._app, convert(made.id, UUID), self._decode, made.created)
         if (options := self._new_task.options) is not None:
             job._is_debounced = options.debounce_key is not None
         return job

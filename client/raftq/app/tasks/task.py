@@ -244,7 +244,7 @@ class Enqueueable(Generic[P, R]):
         """
         app = self._task._declarer._owner
         try:
-            with around_sending(app, self.queue, has_new_id=self._has_new_id):
+            with around_sending(app, self._policy.queue, has_new_id=self._has_new_id):
                 if self._is_spread:  # It is drafted again if its group takes no tasks.
                     plan = partial(self._plan_call, args, kwargs)
                     return app._placement.enqueue(app._access, [self], plan)
@@ -257,7 +257,7 @@ class Enqueueable(Generic[P, R]):
         """Async version of `enqueue`."""
         app = self._task._declarer._owner
         try:
-            with around_sending(app, self.queue, has_new_id=self._has_new_id):
+            with around_sending(app, self._policy.queue, has_new_id=self._has_new_id):
                 if self._is_spread:
                     plan = partial(self._plan_call, args, kwargs)
                     return await app._placement.aenqueue(app._access, [self], plan)

@@ -112,7 +112,8 @@ class Isolation:
             return None
         finally:
             self._calls.discard(scope)
-            self._notify()
+            if self._waiters:
+                self._notify()
 
     async def isolate(
         self, suspect: LeasedTask, start: Callable[[], None], requeue: Callable[[float], None]

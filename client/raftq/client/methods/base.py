@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar, cast, get_args
+from typing import Any, Final, TypeVar
 
 from raftq.client.arguments.ids import AnyId, task_ids
 from raftq.client.arguments.times import Duration, seconds
@@ -35,8 +35,7 @@ from raftq.protocol.values import Sum
 
 R = TypeVar("R", bound=Reply)
 Router = Callable[[Directory, Call, float, object | None], Coroutine[Any, Any, object]]
-_WriteReply = Enqueued | Settled | Done | Swept | Published | Sum
-_WRITE_REPLIES: Final = get_args(_WriteReply)
+_WRITE_REPLIES: Final = frozenset({Enqueued, Settled, Done, Swept, Published, Sum})
 _REDIRECTS: Final = (ErrorReason.OTHER_GROUP, ErrorReason.NEEDS_ALL_GROUPS)
 _FALLBACK_SECONDS: Final = 30.0
 """How long an older kind of call is used after a node has rejected the newer one as unknown."""
@@ -99,7 +98,8 @@ class ClientBase:
         limit = self._timeout if timeout is None else seconds(timeout)
         # Until the home group reports other groups, every call goes to it alone. A call during
         # which that happens is then routed too.
-        directory, reply = self._directory, None
+        directory = self._directory
+        reply: Any = None
         is_early = not self._home.has_answered and not directory.has_groups
         if is_early and names_extra_group(call):
             limit = await self._discover_groups(call, limit)
@@ -115,16 +115,17 @@ class ClientBase:
                 raise directory.home.named(error) from error.__cause__
         if directory.has_groups and is_routed(call):
             reply = await self._route(directory, call, limit, reply)
-        if type(reply) is TaskStatus:
+        typed_reply: R = reply
+        if type(reply) in _WRITE_REPLIES:
+            index = reply.index
+        elif type(reply) is TaskStatus:
             index = reply.applied_index
-        elif type(reply) in _WRITE_REPLIES:
-            index = cast(_WriteReply, reply).index
         else:
-            return cast(R, reply)
+            return typed_reply
         thread = self._thread_id()
         if index > self._newest_index.get(thread, 0):
             self._newest_index[thread] = index
-        return cast(R, reply)
+        return typed_reply
 
     async def _call_if_known(self, call: Call, kind: type[R], timeout: Duration | None) -> R | None:
         """Return the reply, or None if the nodes are too old for this kind of call."""

@@ -93,11 +93,13 @@ class LeaseMethods(ClientBase):
         if request_id is None:
             request_id = self.new_id().hex()
         fields = (names, count, milliseconds(lease), worker, request_id, milliseconds(wait))
-        call = LeaseCall(*fields)
+        call: LeaseCall
         if prefetch is not None or takes_steps or takes_failures or linger:
             kind = ReplayLeaseCall if takes_failures else WorkerLeaseCall
             linger_ms = milliseconds(linger) if linger else 0
             call = kind(*fields, prefetch or 0, takes_steps or takes_failures, linger_ms)
+        else:
+            call = LeaseCall(*fields)
         try:
             if isinstance(call, WorkerLeaseCall):
                 return await self._worker_lease(call, timeout)

@@ -96,14 +96,16 @@ class QueryMethods(ClientBase):
             wait: The longest time to wait, in addition to `timeout`. Defaults to 0. The returned
                 state shows whether the task finished in time.
         """
-        deadline = loop_time() + seconds(wait)
+        left_seconds = seconds(wait)
+        deadline = loop_time() + left_seconds
         while True:
-            left_ms = max(round((deadline - loop_time()) * 1_000), 0)
+            left_ms = max(round(left_seconds * 1_000), 0)
             wait_ms = min(left_ms, limits.WAIT_MS_MAX)
             call = ResultCall(task_id(id), wait_ms, consistency, min_index)
             status = await self._call(call, TaskStatus, timeout)
             if status.state in FINISHED_STATES or wait_ms == left_ms:
                 return status
+            left_seconds = deadline - loop_time()
 
     async def why(
         self,

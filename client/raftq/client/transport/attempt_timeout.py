@@ -55,6 +55,8 @@ class AttemptTimeouts:
         self._attempts: dict[asyncio.Future[object], _PendingAttempt] = {}
         self._pinged_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
+        self._check_at = math.inf
+        """When the timer fires, or infinity if there is none."""
 
     def track(
         self,
@@ -75,20 +77,19 @@ class AttemptTimeouts:
         """
         limit_seconds = ATTEMPT_SECONDS * (2 ** min(given_up, _DOUBLED_MAX) if given_up else 1)
         self._attempts[answer] = _PendingAttempt(due_at, limit_seconds, deadline, idle)
-        self._schedule_check(min(due_at + _CHECK_SECONDS, deadline))
+        if (at := min(due_at + _CHECK_SECONDS, deadline)) < self._check_at:
+            self._schedule_check(at)
 
     def untrack(self, answer: asyncio.Future[object]) -> None:
         del self._attempts[answer]
 
     def _schedule_check(self, at: float) -> None:
         if self._timer is not None:
-            if self._timer.when() <= at:
-                return
             self._timer.cancel()
-        self._timer = self._loop.call_at(at, self._check)
+        self._timer, self._check_at = self._loop.call_at(at, self._check), at
 
     def _check(self) -> None:
-        self._timer = None
+        self._timer, self._check_at = None, math.inf
         connection = self._connection
         grace_seconds, queued = connection.grace_seconds, connection.queued_calls()
         is_silent = self._is_silent(grace_seconds)
@@ -110,9 +111,9 @@ class AttemptTimeouts:
                     node = address_text(self._address)
                     answer.set_exception(CommitTimeout(f"{node} did not answer in time"))
             else:
-                self._schedule_check(
-                    min(now + _CHECK_SECONDS if is_due else first_check_at, deadline)
-                )
+                at = min(now + _CHECK_SECONDS if is_due else first_check_at, deadline)
+                if at < self._check_at:
+                    self._schedule_check(at)
 
     def _is_silent(self, grace_seconds: float) -> bool:
         """Return whether the node has ignored a ping. Ping it if it is quiet and a reply is due."""

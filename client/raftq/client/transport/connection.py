@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import msgpack
 
@@ -352,10 +352,10 @@ class Connection(asyncio.Protocol):
         self._transfer_began_at = min(self._transfer_began_at, now)
         self._transfer_seconds = max(self._transfer_seconds, now - self._transfer_began_at)
 
-    def _on_message(self, message: object) -> None:
-        if not isinstance(message, list):
+    def _on_message(self, message: Any) -> None:
+        fields: list[object] = message
+        if type(message) is not list:
             raise TypeError("a message is not an array")
-        fields = cast("list[object]", message)
         match fields:
             case [1, call_id, error, result] if isinstance(call_id, int):
                 if self._delivered_id < call_id <= self._last_id:

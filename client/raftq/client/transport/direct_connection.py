@@ -11,7 +11,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable
-from typing import Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 import msgpack
 
@@ -165,7 +165,7 @@ class DirectConnection:
             raise ConnectionLost(_BROKE)
         try:
             self._unpacker.feed(data)
-            messages = cast("list[list[object]]", list(self._unpacker))
+            messages: list[Any] = list(self._unpacker)
         except ValueError, TypeError, msgpack.UnpackException:
             raise ConnectionLost("the server does not speak the native protocol") from None
         if not messages:  # A large reply is still arriving.
@@ -173,7 +173,7 @@ class DirectConnection:
         response: tuple[object, object] | None = None
         for message in messages:
             match message:
-                case [1, int(answered), failure, result]:
+                case [1, answered, failure, result] if isinstance(answered, int):
                     if answered == call_id:  # Otherwise it answers a ping.
                         response = failure, result
                 case [2, str(method), params] if isinstance(params, list):

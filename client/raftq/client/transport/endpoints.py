@@ -226,7 +226,8 @@ class Endpoints:
 
     def healthy_leader(self) -> Address | None:
         leader = self._nodes.get(self._leader or "")
-        return leader if leader is not None and not self._failures_of(leader) else None
+        is_suspect = leader in self._failures or leader in self._leaving
+        return None if leader is None or (is_suspect and self._failures_of(leader)) else leader
 
     def _failures_of(self, address: Address) -> int:
         if address not in self._failures and address not in self._leaving:

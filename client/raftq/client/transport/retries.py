@@ -117,6 +117,7 @@ class FailedCall(NamedTuple):
 class _Attempts(Struct):
     """What the attempts of one call share."""
 
+    has_wait: bool
     wait_ends_at: float
     idle: IdleTimeout | None
     given_up: int = 0
@@ -185,15 +186,14 @@ class ClusterTransport:
         """Whether each node has reported no leader, and no attempt has failed there since."""
         self._opening: dict[Address, asyncio.Task[Connection]] = {}
         self._identifying: dict[asyncio.Task[None], None] = {}
+        self.is_closed = False
         self._closed = asyncio.Event()
+        """Ends the pauses between attempts."""
         self._window = CongestionWindow(_TARGET_SECONDS, math.inf, is_shared=True)
-
-    @property
-    def is_closed(self) -> bool:
-        return self._closed.is_set()
 
     def end(self) -> None:
         """Close all connections without waiting. Pending calls fail."""
+        self.is_closed = True
         self._closed.set()
         for task in [*self._opening.values(), *self._identifying]:
             task.cancel()
@@ -225,7 +225,8 @@ class ClusterTransport:
         dialling_since = loop.time()
         # The loop's clock may have another origin than that of `first`.
         began_at = dialling_since - (0 if first is None else monotonic() - first.began_at)
-        wait_ends_at = began_at + (call.wait_ms / 1_000 if may_wait(call) else 0)
+        wait_ms = call.wait_ms if may_wait(call) else 0
+        wait_ends_at = began_at + wait_ms / 1_000
         deadline = wait_ends_at + timeout
         may_have_happened = is_resent() and type(call) in _NEW_TASKS
         # The purpose of a stale read is to take load off the leader.
@@ -235,7 +236,7 @@ class ClusterTransport:
         else:
             is_new, key_source = first.is_new, first.key_source
         attempts = 0
-        shared = _Attempts(wait_ends_at, idle_timeout(began_at, timeout))
+        shared = _Attempts(wait_ms != 0, wait_ends_at, idle_timeout(began_at, timeout))
         # These have no tracebacks, which would keep this frame and the payload in a cycle.
         last: RaftqError | None = None
         errors: dict[Address, RaftqError] = {}
@@ -253,8 +254,10 @@ class ClusterTransport:
                     await self._until_admitted(ticket, ticket.admitted)
             if first is not None:
                 address = first.address
+            elif self._endpoints.outage is not None and (survivor := self._survivor_for(call)):
+                address = survivor
             else:
-                address = self._survivor_for(call) or self._endpoints.choose(any_node=is_stale)
+                address = self._endpoints.choose(is_stale)
             try:
                 if first is not None:
                     failed, first = first, None
@@ -445,7 +448,7 @@ class ClusterTransport:
             raise unreachable(address, "its cluster has been replaced")
         now, wait_ends_at = self._loop.time(), shared.wait_ends_at
         wait_left = wait_ends_at - now if wait_ends_at > now else 0.0
-        if may_wait(call) and call.wait_ms:
+        if shared.has_wait:
             call = structs.replace(call, wait_ms=int(wait_left * 1_000))
         timeout_ms = int((deadline - now - wait_left) * 1_000)
         if not 1 <= timeout_ms <= limits.TIMEOUT_MS_MAX:

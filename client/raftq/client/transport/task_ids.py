@@ -68,7 +68,13 @@ def take_unsent(ids: Sequence[bytes]) -> bool:
     This is thread-safe: each id is taken only once.
     """
     notice_fork()
-    return sum(map(_take, ids)) == len(ids)
+    are_all_new = True
+    for made in ids:
+        try:
+            _Unsent.young.remove(made)
+        except KeyError:
+            are_all_new &= _take(made)
+    return are_all_new
 
 
 def restore_unsent(ids: Collection[bytes]) -> None:
