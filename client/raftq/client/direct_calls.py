@@ -11,8 +11,9 @@ import select
 import socket
 import threading
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
+
+from msgspec import Struct
 
 from raftq.client.async_client import AsyncClient, ClusterRoute
 from raftq.client.groups.directory import Directory
@@ -48,8 +49,7 @@ _TASKS_MAX: Final = 32
 """A larger batch is probably too large, and is not encoded twice to find that out."""
 
 
-@dataclass(eq=False, slots=True)
-class Inline(Generic[R]):
+class Inline(Struct, Generic[R], eq=False):
     """Wraps an argument of `Client.run` that may run on the caller's thread.
 
     Its coroutine must not need an event loop, and so may await only enqueues, acks and reads.

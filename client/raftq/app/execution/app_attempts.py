@@ -71,17 +71,6 @@ class CallReader(Protocol):
     def _read_packed(self, packed: Envelope, queue: str | None = None) -> Invocation: ...
 
 
-def _is_complete(packed: Envelope) -> bool:
-    """Return whether a call needs nothing from the cluster, so `complete_call` has no work."""
-    extras = packed.extras
-    return (
-        not extras.is_json
-        and extras.takes is None
-        and packed.name != WHEN_FAILED
-        and extras.failure_of is None
-    )
-
-
 async def complete_call(
     app: CallReader, client: AsyncClient, run: Run, packed: Envelope
 ) -> Envelope:
@@ -95,7 +84,9 @@ async def complete_call(
         RequeueTask: The cluster is unavailable, or a failure callback's workflow was retried.
         RunFailed: The cluster no longer has the data.
     """
-    if _is_complete(packed):
+    extras = packed.extras
+    is_in_workflow = extras.takes is not None or extras.failure_of is not None
+    if not (extras.is_json or is_in_workflow or packed.name == WHEN_FAILED):
         return packed
     bytes_max = app._codecs.payload_bytes_max
     try:

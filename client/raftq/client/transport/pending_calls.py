@@ -86,16 +86,14 @@ class PendingBatch(Struct, eq=False):
     """The longest timeout in the batch. Each caller enforces its own."""
     _items: dict[asyncio.Future[object], bytes] = {}
     _size: int = 0
+    is_full: bool = False
 
     def add(self, item: bytes, future: asyncio.Future[object], timeout_ms: int) -> None:
         if timeout_ms > self.timeout_ms:
             self.timeout_ms = timeout_ms
         self._items[future] = item
         self._size += len(item)
-
-    @property
-    def is_full(self) -> bool:
-        return self._size >= _BATCH_BYTES_MAX or len(self._items) >= _BATCH_CALLS_MAX
+        self.is_full = self._size >= _BATCH_BYTES_MAX or len(self._items) >= _BATCH_CALLS_MAX
 
     @property
     def is_bulk(self) -> bool:

@@ -23,8 +23,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 ABANDONED_MAX: Final = 1_000
 """The number of abandoned calls at which the process must be replaced."""
-_INTERPRETER_POOL: Final[Any] = getattr(concurrent.futures, "InterpreterPoolExecutor", ())
-"""This subclass of the thread pool pickles its calls."""
 
 
 def follow_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
@@ -49,8 +47,11 @@ def _run_and_follow(
 
 
 def _is_thread_pool(executor: Executor | None) -> bool:
-    is_pool = isinstance(executor, ThreadPoolExecutor)
-    return executor is None or (is_pool and not isinstance(executor, _INTERPRETER_POOL))
+    if executor is None or type(executor) is ThreadPoolExecutor:
+        return True
+    # This subclass of the thread pool pickles its calls. Looking it up imports several modules.
+    interpreter_pool: Any = getattr(concurrent.futures, "InterpreterPoolExecutor", ())
+    return isinstance(executor, ThreadPoolExecutor) and not isinstance(executor, interpreter_pool)
 
 
 def _note_abandonment(call: HelperCall, future: asyncio.Future[Any]) -> None:
