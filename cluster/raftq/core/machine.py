@@ -132,14 +132,8 @@ class Machine:
         self._hash_before = table.hash
         version_before = table.entry_version
         table.begin_entry(index, entry.version)
-        if version_before < Since.DEBOUNCE_ORDER <= entry.version:
-            debounce.outdate_after_upgrade(table)
-        if version_before < Since.RETRIED_PARENTS <= entry.version:
-            task_end.notify_after_upgrade(table)
-        if version_before < Since.EXACT_SNAPSHOTS <= entry.version:
-            task_end.align_after_upgrade(table)
-        if version_before < Since.TENANT_LIMITS <= entry.version:
-            task_limits.move_to_lanes(table)
+        if entry.version > version_before:
+            self._upgrade(version_before, entry.version)
         applied = Applied(index=index, commands=entry.commands)
         clock.advance(table, entry.lease_advance_ms, entry.wall_at_ms)
         execute_entry(table, entry, applied)
@@ -172,6 +166,17 @@ class Machine:
                     applied.finished += event.ids
         self._hash_before = None
         return applied
+
+    def _upgrade(self, version_before: int, version: int) -> None:
+        table = self._table
+        if version_before < Since.DEBOUNCE_ORDER <= version:
+            debounce.outdate_after_upgrade(table)
+        if version_before < Since.RETRIED_PARENTS <= version:
+            task_end.notify_after_upgrade(table)
+        if version_before < Since.EXACT_SNAPSHOTS <= version:
+            task_end.align_after_upgrade(table)
+        if version_before < Since.TENANT_LIMITS <= version:
+            task_limits.move_to_lanes(table)
 
     def _collect_ready_queues(self, applied: Applied) -> None:
         table = self._table
@@ -736,13 +741,13 @@ class Machine:
         evicts_at_ms = table.outcomes.next_ms()
         due_times = (
             table.start_timers.next_ms(),
-            table.wait_timers.next_ms(),
+            table.wait_timers.next_ms() if table.wait_timers.live else None,
             table.grace_timers.next_ms() if table.grace_timers.live else None,
             None if evicts_at_ms is None else evicts_at_ms + eviction_slack_ms,
-            next(iter(table.held.values()), None),
+            next(iter(table.held.values())) if table.held else None,
             table.limiter.next_ms(),
-            table.queue_timers.next_ms(),
-            table.unique_keys.next_ms(),
+            table.queue_timers.next_ms() if table.queue_timers.heap else None,
+            table.unique_keys.next_ms() if table.unique_keys.ends else None,
             table.values.next_ms(),
         )
         return min([each for each in due_times if each is not None], default=None)

@@ -148,16 +148,16 @@ def _store(
         labels, numbers = table.tasks.names.count_new(tasks, may_be_unnumbered)
     else:
         labels, numbers = [NO_LABEL] * count, list[int | None]([0] * count)
-    batch = _Batch(queue, first, tasks, ids, [], labels, [None] * count)
+    crcs = [crc32c(new.payload) for new in tasks]
+    batch = _Batch(queue, first, tasks, ids, crcs, labels, [None] * count)
     payload_bytes = 0
     for position, new in enumerate(tasks):
         payload_bytes += len(new.payload)
-        batch.crcs.append(crc32c(new.payload))
         if new.options is not None and not _is_plain(new.options):
             batch.options[position], numbers[position] = new.options, None
         if numbers[position] is None:
             _store_object(table, batch, position)
-    table.tasks.add(first, tasks, batch.crcs, numbers, queue.number, table.wall_now_ms)
+    table.tasks.add(first, tasks, crcs, numbers, queue.number, table.wall_now_ms)
     table.payloads.keep(table.index, first, tasks)
     table.work += 3 * count
     table.last_sequence += count

@@ -117,7 +117,8 @@ def execute_entry(table: Table, entry: Entry, applied: Applied) -> None:
 
 
 def _execute_all(table: Table, all_commands: Sequence[Command], applied: Applied) -> None:
-    for key, group in groupby(all_commands, _batch_key):
+    runs = groupby(all_commands, _batch_key) if len(all_commands) > 1 else [(False, all_commands)]
+    for key, group in runs:
         commands = list(group)
         done = _execute_together(table, commands, applied) if key and len(commands) > 1 else 0
         for command in commands[done:]:

@@ -160,7 +160,7 @@ def _lease_from(
                 table.became_ready[queue.name] = None  # Prompts another lease attempt.
                 break
             continue
-        is_suspect = is_worker and previous_attempt_crashed(task)
+        is_suspect = is_worker and task.crashes > 0 and previous_attempt_crashed(task)
         if is_prefetch and (is_suspect or not task_allows_prefetch(table, task, may_be_limited)):
             may_continue = False
             break
@@ -242,12 +242,13 @@ def add_worker_hints(table: Table, leases: Iterable[LeasedTask], *, isolates: bo
     """
     keeps_failures = table.entry_version >= Since.STEP_FAILURES
     keeps_feeds, feeds = table.entry_version >= Since.FEEDS, table.feeds.by_sequence
+    combines_waits = table.entry_version >= Since.CONCURRENT_WAITS
     queue: ReadyQueue | None = None
     allows_prefetch = limits_names = False
     for each in leases:
         force_setattr(each, "keeps_failures", keeps_failures)
         force_setattr(each, "keeps_feeds", keeps_feeds)
-        force_setattr(each, "combines_waits", table.entry_version >= Since.CONCURRENT_WAITS)
+        force_setattr(each, "combines_waits", combines_waits)
         task = table.by_token.get(each.token)
         if task is None:
             continue
@@ -373,18 +374,19 @@ def grant(
     table.work += 2 + 3 * len(tasks)
     deadline_ms, first_token = table.lease_now_ms + command.lease_ms, table.last_token + 1
     record = LeaseRecord(command.worker, deadline_ms, table.wall_now_ms)
+    by_token, lease_ms = table.by_token, command.lease_ms
     granted: list[GrantedTask] = []
     for token, task in enumerate(tasks, first_token):
         if task.token:
-            table.by_token.pop(task.token, None)
-        table.by_token[token] = task
+            by_token.pop(task.token, None)
+        by_token[token] = task
         task.token = token
         task.released_by = None
         task.lease = record
         task.state = LEASED
         if task.history is not None:
             table.retrying.update(task)
-        granted.append(_granted(task, command.lease_ms))
+        granted.append(_granted(task, lease_ms))
     table.last_token += len(tasks)
     table.lease_timers.add(deadline_ms, first_token, len(tasks))
     queue.leased += len(tasks)

@@ -101,7 +101,8 @@ class Limiter:
     # Questions about a task
 
     def limits_names_in(self, queue: str) -> bool:
-        return self.names.has_any(queue)
+        """Return whether a task of a queue can have a gate without having a limit key."""
+        return queue in self.names.declared or queue in self.names.overridden
 
     def counts(self, task: TaskRecord) -> bool:
         """Return whether a task's lease is counted at a gate."""
@@ -597,6 +598,8 @@ class Limiter:
     # Time
 
     def next_ms(self) -> int | None:
+        if not (self.tenant_timers.heap or self.gate_timers.heap):
+            return None
         due_times = (self.gate_timers.next_ms(), self.tenant_timers.next_ms())
         return min([each for each in due_times if each is not None], default=None)
 

@@ -39,10 +39,6 @@ class TaskNames:
         self.exempt_schedules: set[str] = set()
         """The schedules that no declaration covers; see `core.commands.older_schedules`."""
 
-    def has_any(self, queue: str) -> bool:
-        """Return whether a task of a queue can have a gate without having a limit key."""
-        return queue in self.declared or queue in self.overridden
-
     def gates_of(self, task: TaskRecord) -> tuple[GateId, ...]:
         """Return the ids of a task's limit key and override. Its check queue has no limits."""
         key = None

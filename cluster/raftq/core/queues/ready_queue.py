@@ -153,6 +153,8 @@ class ReadyQueue:
             self._fair_line(priority).append(first_sequence, count, fair_key)
         else:
             self._line(priority).append(first_sequence, count)
+        if not self.ready:  # No other line has a task, so the next lease need not rank them.
+            self._front, self._front_priority, self._rival = self._lines[priority], priority, None
         self.ready += count
 
     def push_front(self, sequence: int, priority: int, fair_key: str = "") -> None:

@@ -1,7 +1,7 @@
 """The state hash: FNV-1a over integers, which is the same on every platform.
 
 A number is folded in as `(hash ^ number) * PRIME & MASK`. Bits above the mask never affect those
-below it, so functions that fold in several numbers skip some of the masking.
+below it, so functions that fold in several numbers mask only once for each task.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -28,13 +28,13 @@ _DONE: Final = STATE_NUMBERS[DONE]
 
 def fold_leases(value: int, tasks: Iterable[TaskRecord], deadline_ms: int) -> int:
     for task in tasks:
-        value = ((value ^ task.sequence) * PRIME & MASK ^ _LEASED) * PRIME
-        value = ((value ^ task.token) * PRIME & MASK ^ deadline_ms) * PRIME & MASK
+        value = ((value ^ task.sequence) * PRIME ^ _LEASED) * PRIME
+        value = ((value ^ task.token) * PRIME ^ deadline_ms) * PRIME & MASK
     return value
 
 
 def fold_move(value: int, sequence: int, state: int, token: int) -> int:
-    value = ((value ^ sequence) * PRIME & MASK ^ state) * PRIME
+    value = ((value ^ sequence) * PRIME ^ state) * PRIME
     return (value ^ token) * PRIME & MASK
 
 
@@ -44,7 +44,7 @@ def result_number(result: Blob | None) -> int:
 
 def fold_done(value: int, tasks: Iterable[TaskRecord]) -> int:
     for task in tasks:
-        value = ((value ^ result_number(task.result)) * PRIME ^ task.sequence) * PRIME & MASK
+        value = ((value ^ result_number(task.result)) * PRIME ^ task.sequence) * PRIME
         value = ((value ^ _DONE) * PRIME ^ task.token) * PRIME & MASK
     return value
 
@@ -52,9 +52,9 @@ def fold_done(value: int, tasks: Iterable[TaskRecord]) -> int:
 def fold_new_object(value: int, task: TaskRecord, options: TaskOptions) -> int:
     """Fold in a new task with options, before it gets its first state."""
     high, low = _id_halves(task.id)
-    value = ((value ^ task.payload_crc) * PRIME ^ high) * PRIME & MASK
+    value = ((value ^ task.payload_crc) * PRIME ^ high) * PRIME
     value = ((value ^ low) * PRIME ^ task.priority) * PRIME
-    value = ((value ^ task.attempts_max) * PRIME ^ task.sequence) * PRIME & MASK
+    value = ((value ^ task.attempts_max) * PRIME ^ task.sequence) * PRIME
     return _fold_keys(value, options)
 
 
@@ -79,14 +79,15 @@ def fold_tasks(
     and its sequence number once more before the state.
     """
     for position, new in enumerate(tasks):
-        sequence, (high, low) = first_sequence + position, _id_halves(new.id)
-        value = ((value ^ crcs[position]) * PRIME ^ high) * PRIME & MASK
-        value = ((value ^ low) * PRIME & MASK ^ new.priority) * PRIME
-        value = ((value ^ new.attempts_max) * PRIME & MASK ^ sequence) * PRIME
+        sequence = first_sequence + position
+        high, low = _id_halves(new.id)
+        value = ((value ^ crcs[position]) * PRIME ^ high) * PRIME
+        value = ((value ^ low) * PRIME ^ new.priority) * PRIME
+        value = ((value ^ new.attempts_max) * PRIME ^ sequence) * PRIME
         if stored := options[position]:
             value = (_fold_keys(value, stored) ^ sequence) * PRIME
         if new.delay_ms:
-            value = (value ^ _SCHEDULED) * _NO_TOKEN & MASK
+            value = (value ^ _SCHEDULED) * _NO_TOKEN
             value = (value ^ (wall_now_ms + new.delay_ms)) * PRIME & MASK
         else:
             value = (value ^ _READY) * _NO_TOKEN & MASK

@@ -12,6 +12,8 @@ choose colliding ids, and no reply depends on the layout of the table.
 
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress
+from operator import not_
 from struct import Struct
 from typing import Final
 
@@ -234,14 +236,12 @@ class IdTable:
         numbers: Iterable[int] = records
         if bit > _REST_MASK:
             numbers = [tag << _REST_BITS for tag in tags]
-        parts = (bytearray(), array("Q")), (bytearray(), array("Q"))
-        for tag, record, number in zip(tags, records, numbers, strict=True):
-            of_tags, of_records = parts[number & bit != 0]
-            of_tags.append(tag)
-            of_records.append(record)
-        (self._tags[old], self._records[old]), (new_tags, new_records) = parts
-        self._tags.append(new_tags)
-        self._records.append(new_records)
+        moves = [number & bit for number in numbers]
+        stays = list(map(not_, moves))
+        self._tags[old] = bytearray(compress(tags, stays))
+        self._records[old] = array("Q", compress(records, stays))
+        self._tags.append(bytearray(compress(tags, moves)))
+        self._records.append(array("Q", compress(records, moves)))
 
     def _merge(self) -> None:
         """Merge the newest bucket into the one that it was split off from."""

@@ -62,12 +62,15 @@ class KeptOutcomes:
         since_ms: int | None = None,
     ) -> None:
         """Retain unneeded tasks for `keep_ms` after they finished. `since_ms` is the lease time."""
+        is_usual = keep_ms == limits.RESULT_RETENTION_MS
         for task in tasks:
             task.is_kept = True
             task.retained_since_ms = since_ms
-            if task.result is not None or task.progress is not None or task.history is not None:
-                self.result_bytes += outcome_bytes(task)
-            if keep_ms == limits.RESULT_RETENTION_MS:
+            if task.result is not None:
+                self.result_bytes += len(task.result)
+            if task.progress or task.history:
+                self.result_bytes += detail_bytes(task)
+            if is_usual:
                 self._newest.append(task)
             else:
                 heappush(self._timed, (task.finished_at_ms + keep_ms, task.sequence, task))
@@ -118,12 +121,10 @@ class KeptOutcomes:
         heapify(self._timed)
 
     def next_ms(self) -> int | None:
-        due_times: list[int] = []
-        if self._oldest:
-            due_times.append(self._oldest[0].finished_at_ms + limits.RESULT_RETENTION_MS)
-        if self._timed:
-            due_times.append(self._timed[0][0])
-        return min(due_times, default=None)
+        if not self._oldest:
+            return self._timed[0][0] if self._timed else None
+        usual_ms = self._oldest[0].finished_at_ms + limits.RESULT_RETENTION_MS
+        return min(usual_ms, self._timed[0][0]) if self._timed else usual_ms
 
     def pop_old(self, wall_now_ms: int, count_max: int, kept_max: int) -> list[TaskRecord]:
         """Remove and return up to `count_max` outcomes that exceed one of the bounds."""

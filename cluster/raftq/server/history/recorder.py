@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -255,8 +254,10 @@ class _EntryReader:
         """Add a row for each task. This runs for every task on every node, so it avoids calls."""
         machine, index, at_ms = self._machine, applied.index, applied.wall_at_ms
         read_payload, secret_places = machine.payloads.payload, applied.secret_places
-        groups: defaultdict[Shared, list[OutcomeRow]] = defaultdict(list)
+        groups: dict[Shared, list[OutcomeRow]] = {}
         queue = settings = None
+        previous_kind: tuple[object, ...] = ()
+        rows: list[OutcomeRow] = []
         for number, (task, lease, payload_bytes) in enumerate(applied.outcomes, 1):
             if number % _OUTCOMES_PER_STEP == 0:
                 self._count_work(_OUTCOMES_PER_STEP)
@@ -303,13 +304,19 @@ class _EntryReader:
             began_at_ms, worker = (
                 _last_start(task) if lease is None else (lease.granted_at_ms, lease.worker)
             )
-            attempts_max = task.attempts_max or settings.attempts_max
-            ttl_ms = (options and options.result_ttl_ms) or settings.result_ttl_ms
-            ttl_ms = ttl_ms if ttl_ms > limits.RETRY_MEMORY_MS else limits.RETRY_MEMORY_MS
-            assert task.state is not None
-            shared = Shared(label.name, task.queue, task.state, label.is_call, attempts_max, ttl_ms)
+            own_ttl_ms = options and options.result_ttl_ms
+            kind = label, queue, task.state, task.attempts_max, own_ttl_ms
+            if kind != previous_kind:
+                previous_kind = kind
+                attempts_max = task.attempts_max or settings.attempts_max
+                ttl_ms = own_ttl_ms or settings.result_ttl_ms
+                ttl_ms = ttl_ms if ttl_ms > limits.RETRY_MEMORY_MS else limits.RETRY_MEMORY_MS
+                name, state = label.name, task.state
+                assert state is not None
+                shared = Shared(name, task.queue, state, label.is_call, attempts_max, ttl_ms)
+                rows = groups.setdefault(shared, [])
             result = None if task.result is None else bytes(task.result)
-            groups[shared].append(OutcomeRow(
+            rows.append(OutcomeRow(
                 task.sequence, task.id, task.enqueued_at_ms, due_at_ms, began_at_ms, worker,
                 task.token, call, result, details, index, at_ms, overrides,
             ))  # fmt: skip
