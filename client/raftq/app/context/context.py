@@ -315,7 +315,12 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
             UnreadableResult: The recorded value does not match the return annotation. The same
                 applies.
         """
-        return StepOptions(self._journal, NO_OPTIONS).step(name, function, *args, **kwargs)
+        journal = self._journal
+        with journal.error_guard:
+            steps, driver = journal.steps, journal.blocking_driver
+            call = steps.prepare(driver, name, (function, args, kwargs), NO_OPTIONS)
+            value: R = call.value(run_blocking(steps.replay_or_perform(call)))
+            return value
 
     @overload
     async def astep(
@@ -329,7 +334,11 @@ class Context(Struct, frozen=True):  # Created per attempt: 0.1 us, against 2.3 
         self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Async version of `step`. A plain `def` runs in a thread. Steps may run concurrently."""
-        return await StepOptions(self._journal, NO_OPTIONS).astep(name, function, *args, **kwargs)
+        journal = self._journal
+        with journal.error_guard:
+            steps, driver = journal.steps, journal.async_driver()
+            call = steps.prepare(driver, name, (function, args, kwargs), NO_OPTIONS)
+            return call.value(await steps.replay_or_perform(call))
 
     def options(
         self,

@@ -1,7 +1,7 @@
 """The object that `Context.options` returns."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, ParamSpec, TypeVar, cast, overload
+from typing import Any, Final, ParamSpec, TypeVar, overload
 
 from raftq.app.durable.drivers.driver import run_blocking
 from raftq.app.durable.journal import StepJournal
@@ -23,7 +23,8 @@ class StepOptions:
         with self._journal.error_guard:
             steps, driver = self._journal.steps, self._journal.blocking_driver
             call = steps.prepare(driver, name, (function, args, kwargs), self._policy)
-            return cast(R, call.value(run_blocking(steps.replay_or_perform(call))))
+            value: R = call.value(run_blocking(steps.replay_or_perform(call)))
+            return value
 
     @overload
     async def astep(

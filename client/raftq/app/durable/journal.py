@@ -191,7 +191,7 @@ class StepJournal:
             version: The `version=` of an `@app.durable`, or 0 for an `@app.task`.
             stages: The patches that the task's code declares.
         """
-        self.attempt.version = version
+        self.attempt.set_version(version)
         self.attempt.function_thread_or_task = run._caller
         self.attempt.restart_clock()
         if self.attempt.is_strict:
@@ -218,7 +218,7 @@ class StepJournal:
         if run.has_steps:
             # This differs from the declared version if `@app.durable` was rolled back to
             # `@app.task`: the task then keeps replaying as an `@app.durable`.
-            self.attempt.version = self.records.replay_version
+            self.attempt.set_version(self.records.replay_version)
         self.attempt.restart_clock()  # The time for loading is not part of the function's run.
 
     def _discard_drivers_used_for_loading(self) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -10,7 +11,7 @@ from raftq.app.errors import (
     InvalidStep,
     UnreadableResult,
 )
-from raftq.app.serialization.annotations import shown
+from raftq.app.serialization.annotations import CLASSES_CACHED_MAX, shown
 from raftq.app.serialization.records import is_record, stored_fields
 from raftq.app.serialization.return_annotations import return_annotation
 from raftq.app.serialization.secrets import SecretMask
@@ -81,10 +82,19 @@ class ValueType:
             ) from None
 
 
+_cached_value_type: Final[Callable[[Serializer, Any], ValueType]] = lru_cache(CLASSES_CACHED_MAX)(
+    ValueType
+)
+
+
 def step_type(serializer: Serializer, step: str, function: Callable[..., object]) -> ValueType:
     """Return the type of a step's value by its function's annotation, or raise InvalidStep."""
     try:
-        return ValueType(serializer, return_annotation(function))
+        annotation = return_annotation(function)
+        try:
+            return _cached_value_type(serializer, annotation)
+        except TypeError:  # One of the two cannot be hashed, or the type is unsupported.
+            return ValueType(serializer, annotation)
     except Exception as error:
         raise InvalidStep(
             f"the return annotation of step {step!r} cannot be used: {error}; annotate a type that "

@@ -1,25 +1,16 @@
 """Finds the record of a step that was renamed with `run.options(formerly=…)`."""
 
-from typing import NamedTuple
-
 from raftq.app.durable.records.cursor import ReplayCursor
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.record import StepRecord
 
 
-class StepNames(NamedTuple):
-    """How a step, which may have been renamed, is named in the task's records."""
-
-    record_name: str
-    """The name under which the step is recorded, or will be."""
-    original_name: str
-    """The name that the step had before `record_name`, or "" if it had no other."""
-
-
 def resolve_step_names(
     records: LoadedRecords, cursor: ReplayCursor, name: str, former_name: str
-) -> StepNames:
+) -> tuple[str, str]:
     """Return the name under which a step is recorded, and its name before any renaming.
+
+    The second name is "" if the step has had no other.
 
     An existing record keeps its name. Suppose that "pay" was renamed to "charge". A task that has
     already recorded "pay" continues to use "pay", and a task without a record uses "charge".
@@ -28,13 +19,12 @@ def resolve_step_names(
         name: The step's name in this code.
         former_name: The value of `run.options(formerly=…)`, or "".
     """
-    is_any_renaming_known = bool(former_name or records.new_name_by_original_name)
-    if is_any_renaming_known:
+    if former_name or records.new_name_by_original_name:  # Otherwise no step was renamed.
         for candidate_name in _possible_record_names(records, name, former_name):
             record = _find_record(records, cursor, candidate_name)
             if record is not None:
-                return StepNames(candidate_name, original_name=record.note.original_name)
-    return StepNames(name, original_name=former_name)
+                return candidate_name, record.note.original_name
+    return name, former_name
 
 
 def _possible_record_names(records: LoadedRecords, name: str, former_name: str) -> list[str]:

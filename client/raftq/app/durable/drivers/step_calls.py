@@ -10,8 +10,8 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
-from types import TracebackType
-from typing import Final, NamedTuple, cast
+from types import FunctionType, TracebackType
+from typing import Any, Final, NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from raftq.app.durable.drivers import thread_pool
@@ -219,7 +219,8 @@ async def acall(
     function, args, kwargs = work
     is_async = _is_async_function(function)
     if is_async and timeout_seconds is None:  # This common case needs neither a timer nor a thread.
-        return await cast("Awaitable[object]", function(*args, **kwargs))
+        coroutine: Any = function(*args, **kwargs)
+        return await coroutine
     with _Timeout(name, timeout_seconds) as timeout:
         if is_async:
             timeout.start()
@@ -236,6 +237,8 @@ async def acall(
 
 def _is_async_function(function: Callable[..., object]) -> bool:
     """Return whether a callable is an `async def`, or a raftq task whose function is one."""
+    if type(function) is FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True  # `inspect` needs seven calls, because it also unwraps methods and partials.
     return inspect.iscoroutinefunction(function) or getattr(function, "is_async", False) is True
 
 

@@ -155,11 +155,6 @@ class RunFeed:
             if operation.is_new and not operation.is_nested and not has_number:
                 self._assign_next_number(operation)
 
-    def discard_step(self, name: str) -> None:
-        """Discard the items that a step has emitted, before its function runs again."""
-        if self.writer is not None:
-            self.writer.discard_step(name)
-
     async def flush(self, driver: StepDriver) -> None:
         """Wait until the cluster has all items so far.
 

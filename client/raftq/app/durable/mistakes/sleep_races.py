@@ -60,7 +60,7 @@ class SleepRaces:
     def __init__(self, attempt: DurableAttempt, state: RunState) -> None:
         self._attempt: Final = attempt
         self._state: Final = state
-        self._sleeps_by_asyncio_task: Final[dict[object, _Sleep]] = {}
+        self.sleeps_by_asyncio_task: Final[dict[object, _Sleep]] = {}
 
     @contextmanager
     def warn_if_used_as_step_timeout(self, item: WaitItem) -> Generator[None]:
@@ -71,7 +71,7 @@ class SleepRaces:
         """
         sleep = _Sleep(item.name, _due_at(item))
         asyncio_task = asyncio.current_task()
-        self._sleeps_by_asyncio_task[asyncio_task] = sleep
+        self.sleeps_by_asyncio_task[asyncio_task] = sleep
         try:
             yield  # Meanwhile, the `on_…` methods below collect evidence in `sleep`.
         except asyncio.CancelledError, Suspended:  # The sleep is abandoned before it has ended.
@@ -79,7 +79,7 @@ class SleepRaces:
                 self._warn(sleep)
             raise
         finally:
-            del self._sleeps_by_asyncio_task[asyncio_task]
+            del self.sleeps_by_asyncio_task[asyncio_task]
 
     def _is_run_ending_early(self) -> bool:
         """Return whether the run is stopped or failed, which ends a sleep without any mistake."""
@@ -96,7 +96,7 @@ class SleepRaces:
 
         `outcome` is None if the operation was interrupted, which is no evidence either way.
         """
-        for sleep in list(self._sleeps_by_asyncio_task.values()):
+        for sleep in list(self.sleeps_by_asyncio_task.values()):
             if isinstance(outcome, Exception):  # A failure is a valid reason to cancel the sleep.
                 sleep.has_other_operation_failed = True
             elif isinstance(outcome, RecordedStep):
@@ -113,7 +113,7 @@ class SleepRaces:
         For example, a step of 60 s has won against a sleep of 5 s, which the user meant as its
         timeout. `losers` are the asyncio tasks that were pending when `asyncio.wait` returned.
         """
-        for asyncio_task, sleep in self._sleeps_by_asyncio_task.items():
+        for asyncio_task, sleep in self.sleeps_by_asyncio_task.items():
             if asyncio_task not in losers or sleep.last_finished_step_name is None:
                 continue  # The sleep has not lost, or no step has finished during it.
             if sleep.has_other_wait_ended:

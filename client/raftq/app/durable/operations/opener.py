@@ -62,7 +62,10 @@ class Opener:
         self._state.raise_if_ending()
         enclosing_step = self._attempt.current_step
         is_nested = enclosing_step is not None
-        is_threaded = not is_nested and self._is_threaded_call(driver)
+        # An `async def` task has no thread of its own, so all of its blocking calls are threaded.
+        is_threaded = (
+            driver.is_blocking and not is_nested and not self._attempt.is_in_function_thread
+        )
         if is_threaded:
             self._reject_threaded_call_if_strict(name)
         note.version = self._attempt.version
@@ -76,20 +79,13 @@ class Opener:
                 # `RepeatedWorkGuard` uses these records to detect a renamed or an inserted step.
                 # It does not check nested calls, which have no fixed order.
                 operation.older_records_ahead_at_call = self._cursor.older_code_records_ahead()
-            self._raise_if_step_limit_reached(name)
+            if self._recorder.step_count >= limits.STEPS_MAX:
+                raise _too_many_steps(name)
         elif record.is_completed:  # The record of a failure has no kind.
             self._raise_if_kind_differs(record.step, kinds)
         self._calls.reserve_name(name, operation)
         self._notify_feed_turns_and_dry_run(driver, operation)
         return operation
-
-    def _is_threaded_call(self, driver: StepDriver) -> bool:
-        """Return whether a blocking method, such as `run.step`, was called from another thread.
-
-        Only a plain `def` task has a thread of its own. In an `async def` task, every blocking call
-        therefore counts as threaded.
-        """
-        return driver.is_blocking and not self._attempt.is_in_function_thread
 
     def _reject_threaded_call_if_strict(self, name: str) -> None:
         """Raise InvalidStep for a threaded call, if the task is an `@app.durable`."""
@@ -103,14 +99,14 @@ class Opener:
         self, name: str, note: Note, enclosing_step: DurableOperation | None
     ) -> DurableOperation:
         """Match a call with the records that earlier runs have made, and return its operation."""
-        loaded_record, failed_tries = self._cursor.match_call(name)
+        records = self._cursor.match_call(name)
         return DurableOperation(
             name=name,
             note=note,
             token=self._attempt.token,
             enclosing_step=enclosing_step,
-            loaded_record=loaded_record,
-            failed_tries=failed_tries,
+            loaded_record=records.outcome,
+            failed_tries=records.failed_tries,
             # Failures are numbered from 0, so the next number is the count so far. The task may
             # have caught these failures, so a new operation records them before it begins.
             failure_count_at_call=self._failures.next_failure_number,
@@ -120,20 +116,12 @@ class Opener:
         self, driver: StepDriver, operation: DurableOperation
     ) -> None:
         """Report a call to the parts of the engine that track the task's calls."""
-        if not operation.is_nested:  # The feed tracks which `emit`s precede each top-level call.
+        if operation.enclosing_step is None:  # The feed tracks the items before a top-level call.
             self._feed.on_top_level_call(operation)
         if driver.turns is not None:  # Only async calls take turns.
             driver.turns.on_called(operation)
         if self._repair.is_dry_run:  # `raftq task repair` compares the calls of its dry runs.
             self._repair.on_call(operation)
-
-    def _raise_if_step_limit_reached(self, name: str) -> None:
-        """Reject a new operation if the task already has as many steps as it may have."""
-        if self._recorder.step_count >= limits.STEPS_MAX:
-            raise InvalidStep(
-                f"step {name!r} was not run, because a task can have {limits.STEPS_MAX} steps: "
-                "continue with run.again"
-            )
 
     def _raise_if_kind_differs(self, step: RecordedStep, kinds: Collection[StepKind]) -> None:
         """Reject a call whose name was recorded by another kind of operation.
@@ -171,3 +159,10 @@ class Opener:
     def has_older_code_and_uncalled_records(self) -> bool:
         """Return whether older code has made records, and any required record is still uncalled."""
         return bool(self._records.from_older_code and self._cursor.uncalled_required)
+
+
+def _too_many_steps(name: str) -> InvalidStep:
+    return InvalidStep(
+        f"step {name!r} was not run, because a task can have {limits.STEPS_MAX} steps: "
+        "continue with run.again"
+    )

@@ -69,9 +69,12 @@ class Performer:
         """Check that a new operation may begin, do its work, and return its record or exception.
 
         Args:
-            do_work: For example, calls a step's function and records the value.
+            do_work: For example, calls a step's function and records the value. It returns the
+                record, or the exception of a step's function. It raises only the errors of raftq
+                itself, for example if a value is too large to store.
         """
-        await self._recorder.require_step_support(driver)  # Old nodes may be unable to store steps.
+        if not self._attempt.nodes_store_failures:  # Such old nodes may not even store steps.
+            await self._recorder.require_step_support(driver)
         self._raise_unless_operation_may_begin(operation)
         self._report_new_operation(operation)
         has_task_received_failures = operation.failure_count_at_call > 0
@@ -79,7 +82,13 @@ class Performer:
             await self._send_outbox_and_caught_failures(driver, operation)
 
         self._calls.mark_started(operation)
-        result = await _do_work_and_catch(operation, do_work)
+        result: RecordedStep | _Failure
+        try:
+            outcome = await do_work(operation)
+        except Exception as raftq_error:
+            result = _failure_from_raftq(operation, raftq_error)
+        else:
+            result = outcome if isinstance(outcome, RecordedStep) else _failure_from_step(outcome)
         operation.ended_at = time.monotonic()
         operation.is_running = False
 
@@ -89,8 +98,8 @@ class Performer:
             return result.error
         operation.new_record = result
         # Concurrent operations return in the order of their positions, as they will in a replay.
-        position = self._take_position_unless_assigned(operation)
-        await driver.wait_to_return(operation, position)
+        # An outcome gets its position when it is recorded, and otherwise takes the next one here.
+        await driver.wait_to_return(operation, operation.position or self._outbox.take_position())
         self._mark_outcome_received(operation)
         return result
 
@@ -107,7 +116,8 @@ class Performer:
             self._raise_end_of_dry_run(operation)
         if operation.note.is_nested_or_threaded:
             return  # A nested or threaded call has no fixed order, so it cannot skip a record.
-        self._diverge_if_records_skipped(operation)
+        if self._cursor.uncalled_required:
+            self._diverge_for_skipped_records(operation)
         self._repeated_work.check_for_repeat_and_mark_insertion(operation)
 
     def _raise_if_run_stopped_or_function_raised(self) -> None:
@@ -121,18 +131,17 @@ class Performer:
         """End a dry run of `raftq task repair` at a new operation, which it must not begin."""
         # The first (baseline) dry run is an ordinary replay, so it must not skip any record. The
         # second omits some failures, so it may skip records, such as those of an `except` block.
-        if self._repair.is_baseline_dry_run:
-            self._diverge_if_records_skipped(operation)
+        if self._repair.is_baseline_dry_run and self._cursor.uncalled_required:
+            self._diverge_for_skipped_records(operation)
         self._repair.end_dry_run(self._calls.open_operations)
 
-    def _diverge_if_records_skipped(self, operation: DurableOperation) -> None:
-        """Diverge if the task has reached a new operation before it has called all required ones.
+    def _diverge_for_skipped_records(self, operation: DurableOperation) -> None:
+        """Diverge, because the task has reached a new operation before all required ones.
 
         For example, the task calls a new "ship" without having called the recorded "charge".
         """
-        if self._cursor.uncalled_required:
-            event = f"reached the new step {operation.name!r}"
-            diverge_if_records_skipped(self._state, self._cursor, event)
+        event = f"reached the new step {operation.name!r}"
+        diverge_if_records_skipped(self._state, self._cursor, event)
 
     def _report_new_operation(self, operation: DurableOperation) -> None:
         """Report to `raftq replay` and to the feed that the task has reached a new operation."""
@@ -182,15 +191,9 @@ class Performer:
             # After an awaited future has failed, asyncio resumes this coroutine with `throw`. Until
             # the coroutine yields again, raising `error` could give it the wrong `__context__`.
             await asyncio.sleep(0)
-        position = self._take_position_unless_assigned(operation)
-        await driver.wait_to_return(operation, position)
+        await driver.wait_to_return(operation, operation.position or self._outbox.take_position())
         self._failures.hold(operation, error, operation.note)
         self._mark_outcome_received(operation)
-
-    def _take_position_unless_assigned(self, operation: DurableOperation) -> int:
-        """Return the position of an operation's outcome, or take the next one if it has none."""
-        has_position = operation.position != 0  # An outcome gets one when it is recorded.
-        return operation.position if has_position else self._outbox.take_position()
 
     def _mark_outcome_received(self, operation: DurableOperation) -> None:
         """Update the cursor, which tracks this run's progress, when a new operation returns."""
@@ -199,27 +202,14 @@ class Performer:
         self._cursor.consume_records(operation.name)
 
 
-async def _do_work_and_catch(
-    operation: DurableOperation, do_work: Perform
-) -> RecordedStep | _Failure:
-    """Do a new operation's work, and return its record or its failure.
-
-    Args:
-        do_work: Returns the record, or the exception of a step's function. It raises only the
-            errors of raftq itself, for example if a value is too large to store.
-    """
-    try:
-        outcome = await do_work(operation)
-    except Exception as raftq_error:
-        if operation.note.is_spawn and isinstance(raftq_error, Conflict):
-            return _Failure(raftq_error)  # The child's unique key is taken. The task may catch it.
-        return _Failure(raftq_error, fatal_error=raftq_error)
-    if isinstance(outcome, RecordedStep):
-        return outcome
-    return _failure_from_step_function(outcome)
+def _failure_from_raftq(operation: DurableOperation, error: Exception) -> _Failure:
+    """Return the failure for an error that raftq itself has raised during an operation's work."""
+    if operation.note.is_spawn and isinstance(error, Conflict):
+        return _Failure(error)  # The child's unique key is taken. The task may catch it.
+    return _Failure(error, fatal_error=error)
 
 
-def _failure_from_step_function(error: BaseException) -> _Failure:
+def _failure_from_step(error: BaseException) -> _Failure:
     """Return the failure for an exception, or an exception group, from a step's function.
 
     The failure is fatal only if raftq has rejected a call inside the step, such as `run.sleep`.

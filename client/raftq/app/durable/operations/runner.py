@@ -117,8 +117,10 @@ class OperationRunner:
             find_substitute: Only for a signal wait. Returns the name of a record to replay instead.
                 For example, a wait for "a" replays "signal:a|b", which previous code has recorded.
         """
-        await self._wait_for_cancelled_sql_steps(operation)
-        await driver.wait_to_begin(operation)  # Concurrent calls with records return first.
+        if self._calls.open_sql_steps:
+            await self._wait_for_cancelled_sql_steps(operation)
+        if not driver.is_blocking:
+            await driver.wait_to_begin(operation)  # Concurrent calls with records return first.
 
         substitute_name = None if find_substitute is None else find_substitute()
         if substitute_name is not None:
@@ -152,7 +154,8 @@ class OperationRunner:
             outcome: None if the call was interrupted.
         """
         self._calls.close(operation, outcome)
-        self._sleep_races.on_outcome(operation, outcome)
+        if self._sleep_races.sleeps_by_asyncio_task:
+            self._sleep_races.on_outcome(operation, outcome)
         # A SQL step has the cycle operation -> `resolve_interruption` -> transaction -> operation.
         operation.resolve_interruption = None
         if driver.turns is not None:  # Only an async call has a turn and an asyncio task.

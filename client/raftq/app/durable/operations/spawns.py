@@ -72,7 +72,7 @@ class Spawns:
         _raise_unless_enqueueable(name, work)
         name = self._attempt.checked_name(name)
         is_group = isinstance(work, Group)
-        record, _failed_tries = self._cursor.match_call(name)
+        record = self._cursor.match_call(name).outcome
         recorded_note = record.note if record is not None and record.is_completed else None
 
         # Building the child tasks is costly, so a replay first checks whether they are unchanged.

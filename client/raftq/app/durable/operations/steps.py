@@ -3,11 +3,13 @@
 import inspect
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, NamedTuple, cast
+from types import CoroutineType
+from typing import Any, Final, NoReturn, cast
 from uuid import uuid5
 
+from msgspec import Struct
+
 from raftq.app.durable.code_changes import renamed_steps
-from raftq.app.durable.code_changes.renamed_steps import StepNames
 from raftq.app.durable.drivers.driver import CallFunction, StepDriver
 from raftq.app.durable.feeds.run_feed import RunFeed
 from raftq.app.durable.mistakes import mutated_arguments
@@ -37,7 +39,7 @@ step's function to another thread."""
 _KINDS: Final = (StepKind.VALUE,)
 
 
-class StepCall(NamedTuple):
+class StepCall(Struct, frozen=True):
     """One validated call of `step` or `astep`."""
 
     driver: StepDriver
@@ -90,35 +92,24 @@ class Steps:
         """
         name = self._attempt.checked_name(name)
         function, args, kwargs = work
-        _reject_if_not_callable(name, function)
+        if not callable(function):
+            _reject_non_function(name, function)
         value_type = step_type(self._attempt.app.serializer, name, function)
         if policy.tries_max is not None:
             self._state.require_nodes_since(Since.STEP_FAILURES, "a step with max_attempts")
         arguments_digest = step_digests.of_arguments(args, kwargs)
-        record_name, original_name = self._resolve_names_and_reserve_key(name, policy.formerly)
+        record_name, original_name = renamed_steps.resolve_step_names(
+            self._records, self._cursor, name, policy.formerly
+        )
+        # Only a renamed step has an `original_name`, and the renaming must not change its key.
+        self._calls.reserve_idempotency_key(name, original_name or record_name)
         note = Note(arguments_digest=arguments_digest, original_name=original_name)
-        if self._needs_function_digest(record_name):
+        if self._attempt.is_strict and not self._cursor.has_result_to_replay(record_name):
+            # The digest reveals if the step would repeat work that is recorded under another name.
             note.function_digest = step_digests.of_function(function, args, kwargs)
         if policy.formerly:  # Records with the step's former name must not count as skipped.
             self._cursor.mark_name_reached(policy.formerly)
         return StepCall(driver, record_name, note, work, policy, value_type)
-
-    def _resolve_names_and_reserve_key(self, name: str, former_name: str) -> StepNames:
-        """Find the names of a step that may have been renamed, and reserve its idempotency key."""
-        record_name, original_name = names = renamed_steps.resolve_step_names(
-            self._records, self._cursor, name, former_name
-        )
-        # Only a renamed step has an `original_name`, and the renaming must not change its key.
-        self._calls.reserve_idempotency_key(name, original_name or record_name)
-        return names
-
-    def _needs_function_digest(self, record_name: str) -> bool:
-        """Return whether the task is an `@app.durable`, and the step has no result to replay.
-
-        Only such a step needs a digest of its function, which reveals if the step would repeat work
-        that other code has recorded under another name.
-        """
-        return self._attempt.is_strict and not self._cursor.has_result_to_replay(record_name)
 
     def replay_or_perform(self, call: StepCall) -> Coroutine[Any, Any, Outcome]:
         """Return the coroutine that replays or performs a step.
@@ -126,10 +117,10 @@ class Steps:
         If the step fails, the coroutine returns the exception instead of raising it. The exception
         may be StopIteration, which a coroutine cannot raise.
         """
-        function, _args, _kwargs = cast("tuple[Any, object, object]", call.work)
+        function: object = call.work[0]
         if type(function) is SqlStep:  # The user has wrapped the function in `transactional(…)`.
             return self._replay_or_perform_sql_step(call, function)
-        perform = partial(self._perform_ordinary, call)
+        perform = partial(self._perform, call, call.driver.call, self._encode)
         return self._runner.replay_or_perform(
             call.driver, call.name, _KINDS, call.note, perform=perform
         )
@@ -166,12 +157,6 @@ class Steps:
         original_name = step.note.original_name or step.name
         return str(uuid5(self._attempt.task_id, f"{self._records.restart_count}:{original_name}"))
 
-    def _perform_ordinary(
-        self, call: StepCall, step: DurableOperation
-    ) -> Coroutine[Any, Any, Outcome]:
-        """Return the coroutine that performs a new step by calling its function directly."""
-        return self._perform(call, step, invoke=call.driver.call, encode=self._encode)
-
     def _perform_in_transaction(
         self, call: StepCall, step: DurableOperation, commit: CallFunction
     ) -> Coroutine[Any, Any, Outcome]:
@@ -180,15 +165,14 @@ class Steps:
         Args:
             commit: Calls the step's function in a transaction, and returns the encoded value.
         """
-        return self._perform(call, step, invoke=commit, encode=_already_encoded)
+        return self._perform(call, commit, _already_encoded, step)
 
     async def _perform(
         self,
         call: StepCall,
-        step: DurableOperation,
-        *,
         invoke: CallFunction,
         encode: Callable[[StepCall, object], bytes],
+        step: DurableOperation,
     ) -> Outcome:
         """Call the function of a new step, and record its value or return its exception.
 
@@ -199,14 +183,16 @@ class Steps:
             encode: Turns the value that `invoke` returns into the bytes to record.
         """
         began_after_time_limit = self._attempt.is_past_time_limit
-        _reject_retries_if_nested_or_threaded(step, call.policy)
+        if step.note.is_nested_or_threaded:
+            _reject_retries(step, call.policy)
         value, error = await self._call_function(call, invoke, step)
         if error is not None:
             await self._retries.suspend_if_step_gets_another_try(
                 call.driver, step, call.policy, error
             )
             return error
-        _reject_if_coroutine(call.name, value)
+        if isinstance(value, CoroutineType):
+            _reject_coroutine(call.name, value)
         recorded_step = await self._recorder.record_value(call.driver, step, encode(call, value))
         if began_after_time_limit:
             # The task has caught its time limit, and this step may be a refund. If an
@@ -222,10 +208,15 @@ class Steps:
         Args:
             invoke: Makes the call, directly or inside a SQL transaction.
         """
-        self._feed.discard_step(call.name)  # Drop the items that an earlier try has emitted.
-        warn_if_arguments_changed = self._watch_arguments_in_testing_mode(call)
+        if self._feed.writer is not None:  # Drop the items that an earlier try has emitted.
+            self._feed.writer.discard_step(call.name)
+        warn_if_arguments_changed = None
+        if not self._attempt.is_on_real_cluster:  # Only testing mode looks for this mistake.
+            warn_if_arguments_changed = mutated_arguments.watch(self._attempt, call.name, call.work)
+        timeout_seconds = call.policy.timeout_seconds
+        if timeout_seconds is not None and self._attempt.is_debugged:  # Allow for breakpoints.
+            timeout_seconds = max(timeout_seconds, _DEBUGGER_TIMEOUT_SECONDS)
         self._mark_started(step, call.policy)
-        timeout_seconds = self._timeout_seconds(call.policy)
         context_token = running_step.set(step)  # Calls inside the function are nested in `step`.
         try:
             value_and_error = await invoke(call.name, call.work, timeout_seconds)
@@ -235,23 +226,11 @@ class Steps:
             warn_if_arguments_changed()
         return value_and_error
 
-    def _watch_arguments_in_testing_mode(self, call: StepCall) -> Callable[[], None] | None:
-        """In testing mode, return a function that warns if the step has mutated its arguments."""
-        if self._attempt.is_on_real_cluster:
-            return None
-        return mutated_arguments.watch(self._attempt, call.name, call.work)
-
     def _mark_started(self, step: DurableOperation, policy: StepPolicy) -> None:
         """Mark a step as running, so that it counts as unfinished if the run ends during it."""
         step.is_running = True
         step.has_timeout = policy.timeout_seconds is not None
         self._outbox.on_step_started(step)
-
-    def _timeout_seconds(self, policy: StepPolicy) -> float | None:
-        """Return a step's timeout or None. Under a debugger, extend it to allow for breakpoints."""
-        if policy.timeout_seconds is not None and self._attempt.is_debugged:
-            return max(policy.timeout_seconds, _DEBUGGER_TIMEOUT_SECONDS)
-        return policy.timeout_seconds
 
     def _encode(self, call: StepCall, value: object) -> bytes:
         """Return the stored form of a step's value, or raise InvalidStep."""
@@ -266,10 +245,8 @@ def _already_encoded(_call: StepCall, value: object) -> bytes:
     return cast(bytes, value)
 
 
-def _reject_if_not_callable(name: str, function: object) -> None:
-    """Raise InvalidStep if a step was given the result of a call instead of a function."""
-    if callable(function):
-        return
+def _reject_non_function(name: str, function: object) -> NoReturn:
+    """Raise InvalidStep for a step that was given the result of a call instead of a function."""
     if inspect.iscoroutine(function):
         function.close()  # Otherwise Python warns that it was never awaited.
     raise InvalidStep(
@@ -278,20 +255,18 @@ def _reject_if_not_callable(name: str, function: object) -> None:
     )
 
 
-def _reject_retries_if_nested_or_threaded(step: DurableOperation, policy: StepPolicy) -> None:
-    """Raise InvalidStep if a step has retries in a place where the task cannot be suspended."""
-    if step.note.is_nested_or_threaded and policy.has_retries:
+def _reject_retries(step: DurableOperation, policy: StepPolicy) -> None:
+    """Raise InvalidStep if a nested or threaded step has retries: it cannot suspend the task."""
+    if policy.has_retries:
         raise InvalidStep(
             f"step {step.name!r} cannot have retries, because a task cannot wait for a backoff "
             "inside another step or in another thread"
         )
 
 
-def _reject_if_coroutine(name: str, value: object) -> None:
-    """Raise InvalidStep if a step's value is a coroutine, as after `run.step` of an `async def`."""
-    if inspect.iscoroutine(value):
-        value.close()  # Otherwise Python warns that it was never awaited.
-        raise InvalidStep(
-            f"the function of step {name!r} is async: write `await run.astep(…)` in an "
-            "`async def` task"
-        )
+def _reject_coroutine(name: str, value: Coroutine[Any, Any, object]) -> NoReturn:
+    """Raise InvalidStep for a value that is a coroutine, as after `run.step` of an `async def`."""
+    value.close()  # Otherwise Python warns that it was never awaited.
+    raise InvalidStep(
+        f"the function of step {name!r} is async: write `await run.astep(…)` in an `async def` task"
+    )

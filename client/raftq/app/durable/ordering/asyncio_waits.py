@@ -28,7 +28,7 @@ class AsyncioWaits:
         self._attempt: Final = attempt
         self._state: Final = state
         self._sleep_races: Final = sleep_races
-        self._has_timed_out_since_last_operation = False
+        self.has_timed_out_since_last_operation = False
         """Whether an `asyncio.wait` has timed out since the last call or end of an operation."""
         self._has_returned_suspended_subtask = False
         """Whether an `asyncio.wait` has returned a subtask that raised `Suspended`."""
@@ -44,7 +44,7 @@ class AsyncioWaits:
         waits_for_all = return_when in (None, asyncio.ALL_COMPLETED)
         has_timed_out = len(pending) > 0 and (waits_for_all or len(done) == 0)
         if has_timed_out:
-            self._has_timed_out_since_last_operation = True
+            self.has_timed_out_since_last_operation = True
             self._state.has_asyncio_wait_timed_out = True  # The dry runs of a repair read this.
         elif return_when == asyncio.FIRST_COMPLETED:
             self._sleep_races.on_asyncio_wait_returned(pending)
@@ -58,12 +58,12 @@ class AsyncioWaits:
         operation, or has waited with a timeout again.
         """
         has_recorded_value_in_this_run = ended.new_record is not None
-        if self._has_timed_out_since_last_operation and has_recorded_value_in_this_run:
+        if self.has_timed_out_since_last_operation and has_recorded_value_in_this_run:
             self._attempt.warn("timeout_not_recorded", step=ended.name, advice=_TIMEOUT_ADVICE)
 
     def clear_last_timeout(self) -> None:
         """Let steps end from now on without a warning that they missed the last timeout."""
-        self._has_timed_out_since_last_operation = False
+        self.has_timed_out_since_last_operation = False
 
     def raise_if_looping_after_run_stopped(self, done: Iterable[asyncio.Future[Any]]) -> None:
         """Raise `Suspended` if the task keeps calling `asyncio.wait` while its run is ending.

@@ -45,7 +45,8 @@ class CallTiming:
 
     def on_outcome_returned(self, position: int) -> None:
         """Remember that the task is receiving the outcome at a position."""
-        self.highest_returned_position = max(self.highest_returned_position, position)
+        if position > self.highest_returned_position:
+            self.highest_returned_position = position
 
     def on_operation_ended(self) -> None:
         """Remember that the next calls follow the end of an operation, and not a timer or I/O."""

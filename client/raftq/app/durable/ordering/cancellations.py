@@ -30,21 +30,20 @@ class DeferredCancellations:
         """An earlier run is known to have received the outcomes up to this position."""
         self._cancelled_asyncio_tasks: Final[set[asyncio.Task[Any] | None]] = set()
         """The asyncio tasks whose cancellation is deferred."""
+        self.is_empty = True
         self._moment_of_just_replayed_cancellation: CancellationMoment | None = None
         """If the last operation to end in this event-loop iteration has replayed a cancellation,
         when the original run cancelled that operation."""
 
-    @property
-    def is_empty(self) -> bool:
-        return not self._cancelled_asyncio_tasks
-
     def add(self, operation: DurableOperation) -> None:
         """Defer the cancellation that an operation's asyncio task has just received."""
         self._cancelled_asyncio_tasks.add(operation.asyncio_task)
+        self.is_empty = False
 
     def remove(self, operation: DurableOperation) -> None:
         """Mark the cancellation of an operation's asyncio task as delivered."""
         self._cancelled_asyncio_tasks.remove(operation.asyncio_task)
+        self.is_empty = not self._cancelled_asyncio_tasks
 
     def on_operation_ended(self, recorded_cancellation_moment: CancellationMoment | None) -> None:
         """Remember when the original run cancelled the operation that has just ended.

@@ -71,6 +71,8 @@ class IdleDetector:
         """
         weak_reference = self._newest_skipped_callback
         newest_skipped_callback = None if weak_reference is None else weak_reference()
+        if not ready_callbacks or ready_callbacks[-1] is newest_skipped_callback:
+            return False  # Nothing was queued since, so the queue need not be copied.
         for context in newest_contexts(ready_callbacks, after=newest_skipped_callback):
             run_of_callback = context.get(current_run)
             # The loop also serves other tasks. Each run has a `RunControl` that identifies it.

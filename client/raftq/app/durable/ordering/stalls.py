@@ -100,9 +100,9 @@ class Stalls:
         ends, and the worker crashes. Step b has no record, so only step a's note can make a replay
         wait for the call of step b before step a returns.
         """
-        open_call = next(reversed(self._open_calls_after_timer_or_io), None)
-        if open_call is None:
+        if not self._open_calls_after_timer_or_io:
             return
+        open_call = next(reversed(self._open_calls_after_timer_or_io))
         # `woken_at_run_ms` is when the timer or I/O before a call ended, or 0 if there was none.
         was_called_after_step = open_call.note.woken_at_run_ms > finished.note.woken_at_run_ms
         if was_called_after_step:

@@ -125,7 +125,8 @@ class Turns:
         operation.is_first_cancelled_by_timer = (
             self._are_all_coroutines_waiting and not ticket.is_cancelled_by_other_outcome
         )
-        self.asyncio_waits.warn_if_step_ended_after_timeout(operation)
+        if self.asyncio_waits.has_timed_out_since_last_operation:
+            self.asyncio_waits.warn_if_step_ended_after_timeout(operation)
         self._call_timing.on_operation_ended()
         self._on_task_progress()
         has_open_operations = len(self._tickets) > 0
@@ -139,10 +140,12 @@ class Turns:
         self._are_all_coroutines_waiting = False
         self._is_stalled = False
         # Only a step that ends directly after a timeout of `asyncio.wait` causes a warning.
-        self.asyncio_waits.clear_last_timeout()
+        if self.asyncio_waits.has_timed_out_since_last_operation:
+            self.asyncio_waits.clear_last_timeout()
 
     def _stop_granting_turns(self) -> None:
-        self._unschedule_turn_check()
+        if self._scheduled_turn_check is not None:
+            self._unschedule_turn_check()
         self._return_queue.clear()
         self._waiting_to_begin.clear()
 
@@ -191,15 +194,15 @@ class Turns:
         A new step is queued as soon as it has a position, while its value is still being recorded.
         `wait` queues the step a second time, which changes nothing.
         """
-        ticket = self._tickets[operation]
-        is_already_queued = ticket.place_in_return_queue == operation.order
+        ticket, place = self._tickets[operation], operation.order
+        is_already_queued = ticket.place_in_return_queue == place
         if is_already_queued:
             return
-        if operation.is_new:
+        if operation.loaded_record is None:
             # A timer or I/O may have triggered another call while this operation ran. The note,
             # which is about to be recorded, makes later replays wait for that call.
             self._stalls.store_preceding_open_call_in_note(operation)
-        self._return_queue.add(ticket, place=operation.order)
+        self._return_queue.add(ticket, place)
 
     def try_begin(self) -> bool:
         """Let a new operation begin without queueing, and return whether that was possible.

@@ -4,10 +4,10 @@ On nodes that cannot store failures, `compat/old_nodes.py` replaces some of thes
 """
 
 import time
-from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from collections.abc import Awaitable, Sequence
+from typing import Final, TypeAlias, TypeVar
 
-from msgspec import structs
+from msgspec import Struct, structs
 
 from raftq.app.codecs.step_records import StepCodec
 from raftq.app.durable.drivers.driver import NO_CAPACITY, Request, StepDriver
@@ -41,7 +41,7 @@ _TimesByPosition: TypeAlias = dict[int, tuple[float, float]]
 """When each call began and ended, by `time.monotonic`."""
 
 
-class ReplayMetadata(NamedTuple):
+class ReplayMetadata(Struct, frozen=True):
     """What is stored with a step's value for later replays."""
 
     caught_failures: Sequence[StepFailure]
@@ -102,8 +102,12 @@ class StepRecorder:
     @property
     def has_unsent_records(self) -> bool:
         """Whether `flush` has something to send, apart from held failures."""
-        has_records = bool(self._outbox.queued_failures or self._outbox.markers)
-        return has_records or self._unsent_divergence_text() is not None
+        if self._outbox.queued_failures or self._outbox.markers:
+            return True
+        state = self._state
+        if state.divergence or state.changed_order_message or self._stored_divergence_text:
+            return self._unsent_divergence_text() is not None
+        return False
 
     def _unsent_divergence_text(self) -> str | None:
         """Return the text that must replace the task's divergence in the cluster, or else None.
@@ -143,9 +147,9 @@ class StepRecorder:
                 f"{limits.FOLLOW_UPS_MAX}: start them in several steps"
             )
 
-    async def record_value(
+    def record_value(
         self, driver: StepDriver, step: DurableOperation, value: bytes
-    ) -> RecordedStep:
+    ) -> Awaitable[RecordedStep]:
         """Record a step's serialized value, and return the record.
 
         The same request enqueues the tasks that the step has started, its `follow_ups`. If the
@@ -153,10 +157,14 @@ class StepRecorder:
         """
         ended_at = time.monotonic()
         self.raise_if_too_large(step, value)
-        if not self._uses_codec:
-            return await self._store_value(driver, step, value, step.follow_ups, ended_at)
+        if self._uses_codec:
+            return self._store_value_with_codec(driver, step, value, ended_at)
+        return self._store_value(driver, step, value, step.follow_ups, ended_at)
 
-        # The App has a codec, such as encryption: encode the request, and decode the reply.
+    async def _store_value_with_codec(
+        self, driver: StepDriver, step: DurableOperation, value: bytes, ended_at: float
+    ) -> RecordedStep:
+        """Encode the request with the App's codec, such as encryption, and decode the reply."""
         may_block = driver.is_blocking
         encoded_value, encoded_follow_ups = await self._state.fail_attempt_on_codec_error(
             self._codec.encode(step.name, value, step.follow_ups, may_block=may_block)
@@ -177,19 +185,15 @@ class StepRecorder:
         """Store a step's value at the next position, enqueue its tasks, and return the record."""
         # A replay will not call this step's function, so failures inside it need no record.
         self._failures.drop_nested(step)
-        self._assign_position(driver, step)
+        step.position = self._outbox.take_position()
+        if driver.turns is not None:  # Concurrent steps return in the order of their positions.
+            driver.turns.queue_for_return(step)
         tasks_by_queue = in_parts(tasks_to_enqueue) if tasks_to_enqueue else ()
         reply = await self._send_step_record(driver, step, ended_at, value, tasks_by_queue)
         self._count_and_remember_step(reply.step, is_new=reply.is_new)
         if self.simulates_crash_after_step:
             self._state.abandon_and_raise(f"the test killed the worker after step {step.name!r}")
         return reply.step
-
-    def _assign_position(self, driver: StepDriver, step: DurableOperation) -> None:
-        """Give a step the next position. Concurrent steps return to the task in that order."""
-        step.position = self._outbox.take_position()
-        if driver.turns is not None:  # Only async operations can be concurrent.
-            driver.turns.queue_for_return(step)
 
     def _count_and_remember_step(self, step: RecordedStep, *, is_new: bool) -> None:
         """Count a recorded step towards the task's limit, and keep its name for error messages.
@@ -219,7 +223,9 @@ class StepRecorder:
         """
         metadata = self._replay_metadata(step)
         stored_failures = [failure.stored for failure in metadata.caught_failures]
-        times = self._start_and_end_times(step, ended_at, stored_failures)
+        times = self._start_and_end_times_of_failures(stored_failures) if stored_failures else {}
+        # A step that has called no function has no `began_at`, and has taken no time.
+        times[step.position] = (step.began_at or ended_at, ended_at)
         reply = await self._send(
             driver,
             f"step {step.name!r}",
@@ -237,9 +243,8 @@ class StepRecorder:
         # The cluster now has these records, so nothing must send them again.
         if metadata.caught_failures:  # Most steps have none, and need not take the lock.
             self._failures.on_recorded(metadata.caught_failures)
-        self._outbox.mark_steps_recorded(
-            [*(failure.name for failure in stored_failures), step.name]
-        )
+            self._outbox.mark_steps_recorded([failure.name for failure in stored_failures])
+        self._outbox.mark_steps_recorded([step.name])
         self.has_new_steps = True
         return reply
 
@@ -393,16 +398,6 @@ class StepRecorder:
 
     # ------------------------------------------------------------ all requests
 
-    def _start_and_end_times(
-        self, step: DurableOperation, ended_at: float, failures: Sequence[FailedStep]
-    ) -> _TimesByPosition:
-        """Return when a step, and the failed calls that are sent with it, began and ended."""
-        times = self._start_and_end_times_of_failures(failures)
-        # A step that has called no function has taken no time.
-        began_at = step.began_at if step.has_started else ended_at
-        times[step.position] = (began_at, ended_at)
-        return times
-
     def _start_and_end_times_of_failures(self, failures: Sequence[FailedStep]) -> _TimesByPosition:
         """Return when the failed calls began and ended, by position, as far as that is known."""
         known_times = self._failures.start_and_end_by_position
@@ -439,7 +434,8 @@ class StepRecorder:
             InvalidStep: The cluster has rejected the record for any other reason.
         """
         # Send emitted items first: once a step is recorded, no replay runs it to emit them again.
-        await self._feed.flush(driver)
+        if self._feed.writer is not None:
+            await self._feed.flush(driver)
         try:
             return await driver.send(request)
         except LeaseLost as error:

@@ -7,7 +7,9 @@ has returned. Between the two, an async operation waits for its turn.
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from raftq.app.durable.records.loaded import LoadedRecords
 from raftq.app.durable.records.notes import Note
@@ -15,7 +17,7 @@ from raftq.app.durable.records.record import RecordKind, StepRecord, load_record
 from raftq.protocol.steps import RecordedStep
 
 
-class CallRecords(NamedTuple):
+class CallRecords(Struct, frozen=True):
     """What earlier runs have recorded of one call."""
 
     outcome: StepRecord | None
@@ -60,7 +62,8 @@ class ReplayCursor:
         A name's records start with the failed tries of that call, followed by its outcome.
         They stay in place until the call ends, and `consume_records` removes them.
         """
-        self.mark_name_reached(name)
+        if self._records.unfinished_steps or self._records.patch_markers:
+            self.mark_name_reached(name)
         failed_tries: list[StepRecord] = []
         for record in self._unreceived_by_name.get(name, ()):
             self._mark_called(record)

@@ -53,7 +53,7 @@ def of_arguments(args: Sequence[object], kwargs: Mapping[str, object]) -> bytes 
     is_in_except_block = sys.exception() is not None
     if is_in_except_block or not (args or kwargs):
         return None
-    scalars = list(map(_encodable_scalar_or_none, args))
+    scalars = [_encodable_scalar_or_none(argument) for argument in args]
     if kwargs:
         scalars += [{key: _encodable_scalar_or_none(kwargs[key])} for key in sorted(kwargs)]
     return _digest_encodable(scalars)
@@ -67,13 +67,13 @@ def _digest_encodable(values: list[object]) -> bytes:
         return digest(ascii(values).encode())
 
 
-def _encodable_scalar_or_none(value: object) -> object:
+def _encodable_scalar_or_none(value: Any) -> object:
     """Return the form in which a scalar is digested, or None for anything but a scalar."""
-    kind = type(value)
+    kind: type = type(value)
     if kind is str or kind is bytes:
         return [value]  # The list distinguishes the string "1.5" from `str(1.5)` below.
     if kind is int:
-        return hex(cast(int, value))  # MessagePack and `str` reject very large integers.
+        return hex(value)  # MessagePack and `str` reject very large integers.
     if real_class(kind) in _SCALAR_TYPES:  # `real_class` sees through freezegun's fake dates.
         return str(value)  # It is a float, a bool, None, a UUID, a Decimal, a date or a time.
     return value.name if isinstance(value, Enum) else None

@@ -86,10 +86,17 @@ class DurableAttempt:
         self._time_limit_started_at = time.monotonic()
         self._logged_events: Final[set[str]] = set()
         self.version: int = LENIENT_VERSION
-        """The version of an `@app.durable`, or 0 for any other task. The journal sets it."""
+        """The version of an `@app.durable`, or 0 for any other task; see `set_version`."""
+        self.is_strict = False
+        """Whether the task fails if its replay diverges, as an `@app.durable` does."""
         self.function_thread_or_task = run._caller
         """The id of the thread that calls a `def`, or the asyncio task of an `async def`."""
         self._started_at = time.monotonic()
+
+    def set_version(self, version: int) -> None:
+        """Set the version with which the task runs, which also determines whether it is strict."""
+        self.version = version
+        self.is_strict = version > LENIENT_VERSION
 
     def restart_clock(self) -> None:
         """Count `elapsed_ms` from now, because the task's function is about to be called."""
@@ -118,11 +125,6 @@ class DurableAttempt:
         if self.nodes_store_failures:
             return Since.STEP_FAILURES
         return _UNKNOWN_ENTRY_VERSION
-
-    @property
-    def is_strict(self) -> bool:
-        """Whether the task fails if its replay diverges, as an `@app.durable` does."""
-        return self.version > LENIENT_VERSION
 
     @property
     def is_deployment_check(self) -> bool:

@@ -28,7 +28,7 @@ class Calls:
         """The names that are in use. The value is the operation while it is open."""
         self._last_number_by_stem: Final[dict[str, int]] = {}
         """For generated names such as "signal:a#2", the number that was used last."""
-        self._open_sql_steps: Final[dict[DurableOperation, int]] = {}
+        self.open_sql_steps: Final[dict[DurableOperation, int]] = {}
         """The open async SQL steps, each with its asyncio task's `cancelling()` at the call."""
         self._key_owners: Final[dict[str, str]] = {}
         """The name of each step, by the name from which its idempotency key is derived."""
@@ -107,7 +107,7 @@ class Calls:
         A task may therefore catch the failure of "pay" and call "pay" again.
         """
         self.open_operations.pop(operation, None)
-        self._open_sql_steps.pop(operation, None)
+        self.open_sql_steps.pop(operation, None)
         if isinstance(outcome, RecordedStep):
             self._owner_by_name[operation.name] = None  # Still reserved, but no longer open.
             self.last_returned_record = outcome
@@ -124,7 +124,7 @@ class Calls:
         If that count rises before the step is closed, the step has been cancelled.
         """
         if operation.asyncio_task is not None:
-            self._open_sql_steps[operation] = operation.asyncio_task.cancelling()
+            self.open_sql_steps[operation] = operation.asyncio_task.cancelling()
 
     def must_wait_for_cancelled_transaction(self, operation: DurableOperation) -> bool:
         """Return whether an operation must wait for a cancelled SQL step that may have committed.
@@ -134,11 +134,11 @@ class Calls:
         handler's "refund" must not begin before that is known.
         """
         is_async_call = operation.asyncio_task is not None
-        if not (self._open_sql_steps and is_async_call):
+        if not (self.open_sql_steps and is_async_call):
             return False
         return any(
             _was_cancelled_since_call(sql_step, cancellations_at_call)
-            for sql_step, cancellations_at_call in list(self._open_sql_steps.items())
+            for sql_step, cancellations_at_call in list(self.open_sql_steps.items())
             # Waiting for itself, or for the step that has called it, would deadlock the operation.
             if sql_step is not operation and sql_step is not operation.enclosing_step
         )

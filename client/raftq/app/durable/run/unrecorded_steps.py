@@ -10,6 +10,8 @@ from collections.abc import Callable
 from itertools import count
 from typing import Final, NamedTuple, TypeAlias
 
+from msgspec import Struct
+
 from raftq.app.durable.run.operation import DurableOperation
 
 _STEPS_MAX: Final = 100
@@ -33,7 +35,7 @@ class InterruptedStep(NamedTuple):
 SendStartedSteps: TypeAlias = Callable[[list[InterruptedStep]], None]
 
 
-class _StartedStep(NamedTuple):
+class _StartedStep(Struct, frozen=True):
     note: bytes
     began_at: float
 
