@@ -82,9 +82,7 @@ class ValueType:
             ) from None
 
 
-_cached_value_type: Final[Callable[[Serializer, Any], ValueType]] = lru_cache(CLASSES_CACHED_MAX)(
-    ValueType
-)
+_cached_value_type: Final[Callable[..., ValueType]] = lru_cache(CLASSES_CACHED_MAX)(ValueType)
 
 
 def step_type(serializer: Serializer, step: str, function: Callable[..., object]) -> ValueType:

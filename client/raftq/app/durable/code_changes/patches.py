@@ -28,6 +28,8 @@ NEXT_TRIAL: Final = Stop("the task is replayed with the other branch of a patch"
 class Patches:
     """Implements `run.patched` for one run, with a strategy for declared or undeclared patches."""
 
+    is_in_use: bool
+    """Whether the task declares a patch, or has called `run.patched` in this run."""
     _strategy: PatchAnswers
 
     def __init__(
@@ -49,12 +51,14 @@ class Patches:
 
     def reset(self) -> None:
         """Start over with newly loaded records. `use_declared_patches` may follow."""
+        self.is_in_use = False
         self._strategy = UndeclaredPatches(
             self._attempt, self._calls, self._records, self._cursor, self._outbox
         )
 
     def use_declared_patches(self, stages: PatchStages) -> None:
         """Switch to the strategy for a task that lists its patches in `@app.durable`."""
+        self.is_in_use = True
         self._strategy = DeclaredPatches(
             self._attempt,
             self._calls,
@@ -84,6 +88,7 @@ class Patches:
         """Return the result of `run.patched(name)`: True for the new code, False for the old."""
         self._state.raise_if_ending()
         self._raise_if_call_is_invalid(name)
+        self.is_in_use = True
         return self._strategy.answer(name)
 
     def _raise_if_call_is_invalid(self, name: str) -> None:

@@ -72,7 +72,8 @@ class Opener:
         note.is_nested_or_threaded = is_nested or is_threaded
 
         operation = self._find_records_and_create_operation(name, note, enclosing_step)
-        self._patches.add_answers_and_queue_markers(operation)
+        if self._patches.is_in_use:
+            self._patches.add_answers_and_queue_markers(operation)
         record = operation.loaded_record
         if record is None:
             if self._records.from_older_code and not is_nested:

@@ -97,9 +97,10 @@ class Performer:
             await self._wait_for_turn_and_hold_failure(driver, operation, result.error)
             return result.error
         operation.new_record = result
-        # Concurrent operations return in the order of their positions, as they will in a replay.
-        # An outcome gets its position when it is recorded, and otherwise takes the next one here.
-        await driver.wait_to_return(operation, operation.position or self._outbox.take_position())
+        if operation.position == 0:  # Most outcomes get their position when they are recorded.
+            operation.position = self._outbox.take_position()
+        if not driver.is_blocking:  # Outcomes return by position, as they will in a replay.
+            await driver.wait_to_return(operation, operation.position)
         self._mark_outcome_received(operation)
         return result
 

@@ -87,9 +87,11 @@ class OperationRunner:
             if resolve_interruption is not None and operation.is_new:
                 operation.resolve_interruption = resolve_interruption
                 self._calls.watch_sql_step(operation)
-            record = operation.loaded_record or await self._wait_for_turn_and_find_substitute(
-                driver, operation, find_substitute
-            )
+            record = operation.loaded_record
+            if record is None and (driver.turns is not None or find_substitute is not None):
+                record = await self._wait_for_turn_and_find_substitute(
+                    driver, operation, find_substitute
+                )
             if record is None:
                 outcome = await self._performer.perform(driver, operation, perform)
             else:
@@ -119,8 +121,7 @@ class OperationRunner:
         """
         if self._calls.open_sql_steps:
             await self._wait_for_cancelled_sql_steps(operation)
-        if not driver.is_blocking:
-            await driver.wait_to_begin(operation)  # Concurrent calls with records return first.
+        await driver.wait_to_begin(operation)  # Concurrent calls with records return first.
 
         substitute_name = None if find_substitute is None else find_substitute()
         if substitute_name is not None:

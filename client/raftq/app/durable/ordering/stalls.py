@@ -50,7 +50,7 @@ class Stalls:
         self._state: Final = state
         self._cursor: Final = cursor
         self._is_strict: Final = is_strict
-        self._expected_records: Final = deque(
+        self.expected_records: Final = deque(
             record
             for record in cursor.uncalled_required
             # A repaired step may hold a semaphore that blocks the calls after it. A replay waits
@@ -59,12 +59,12 @@ class Stalls:
         )
         """The records for whose calls the replay may still stall, earliest first."""
         self._expected_calls_after_timer_or_io: Final = _calls_after_timer_or_io(
-            self._expected_records
+            self.expected_records
         )
         """The calls after a timer or I/O for which the replay may still stall, earliest first."""
         self._called_names: Final[set[str]] = set()
         """The names that this run has called, to recognize an expected call that has no record."""
-        self._open_calls_after_timer_or_io: Final[dict[DurableOperation, None]] = {}
+        self.open_calls_after_timer_or_io: Final[dict[DurableOperation, None]] = {}
         """An ordered set of this run's calls that followed a timer or I/O, and have no outcome."""
         self._operation_count_awaited_by_function = 0
         """How many operations the task's function itself, and not a subtask, is awaiting."""
@@ -81,14 +81,14 @@ class Stalls:
             self._operation_count_awaited_by_function += 1
         will_replay_repeat_call = not note.is_nested_or_threaded
         if note.follows_timer_or_io and will_replay_repeat_call:
-            self._open_calls_after_timer_or_io[operation] = None  # This is an ordered set.
+            self.open_calls_after_timer_or_io[operation] = None  # This is an ordered set.
 
     def on_return(self, operation: DurableOperation) -> None:
         """Stop tracking an operation that has ended. The next stall's deadline counts from now."""
         # If the run is ending, this operation may get no record. Keep its call, so that the steps
         # that finish later store it in their notes, and a replay still waits for it.
-        if not self._state.is_ending:
-            self._open_calls_after_timer_or_io.pop(operation, None)
+        if operation in self.open_calls_after_timer_or_io and not self._state.is_ending:
+            del self.open_calls_after_timer_or_io[operation]
         if not operation.note.is_from_subtask:  # The task's function can make calls again.
             self._operation_count_awaited_by_function -= 1
         self._last_return_at = time.monotonic()
@@ -100,9 +100,9 @@ class Stalls:
         ends, and the worker crashes. Step b has no record, so only step a's note can make a replay
         wait for the call of step b before step a returns.
         """
-        if not self._open_calls_after_timer_or_io:
+        open_call = next(reversed(self.open_calls_after_timer_or_io), None)
+        if open_call is None:
             return
-        open_call = next(reversed(self._open_calls_after_timer_or_io))
         # `woken_at_run_ms` is when the timer or I/O before a call ended, or 0 if there was none.
         was_called_after_step = open_call.note.woken_at_run_ms > finished.note.woken_at_run_ms
         if was_called_after_step:
@@ -115,11 +115,11 @@ class Stalls:
 
         Each poll stops expecting the calls that have been made or are overdue.
         """
-        while self._expected_records:
-            seconds_left = self._seconds_to_wait_for_call_of(self._expected_records[0])
+        while self.expected_records:
+            seconds_left = self._seconds_to_wait_for_call_of(self.expected_records[0])
             if seconds_left > 0:
                 return seconds_left
-            self._expected_records.popleft()  # Its call has been made, or is overdue.
+            self.expected_records.popleft()  # Its call has been made, or is overdue.
         return 0.0
 
     def poll_seconds_until_return(self, returning: DurableOperation) -> float:
@@ -130,7 +130,7 @@ class Stalls:
 
         Each poll stops expecting the calls that have been made or are overdue.
         """
-        records = self._expected_records
+        records = self.expected_records
         while records and records[0].order < returning.order:  # This record must return first.
             seconds_left = self._seconds_to_wait_for_call_of(records[0])
             if seconds_left > 0:

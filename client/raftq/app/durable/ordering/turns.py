@@ -198,7 +198,7 @@ class Turns:
         is_already_queued = ticket.place_in_return_queue == place
         if is_already_queued:
             return
-        if operation.loaded_record is None:
+        if operation.loaded_record is None and self._stalls.open_calls_after_timer_or_io:
             # A timer or I/O may have triggered another call while this operation ran. The note,
             # which is about to be recorded, makes later replays wait for that call.
             self._stalls.store_preceding_open_call_in_note(operation)
@@ -211,7 +211,7 @@ class Turns:
         """
         if not self._has_no_competitor():
             return False
-        if self._stalls.poll_seconds_until_begin() > 0:
+        if self._stalls.expected_records and self._stalls.poll_seconds_until_begin() > 0:
             return False  # The replay is waiting for the task to repeat a recorded call.
         # The calling coroutine now awaits this operation, and all others were already waiting.
         self._are_all_coroutines_waiting = True

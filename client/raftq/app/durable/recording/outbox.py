@@ -81,9 +81,10 @@ class RecordOutbox:
     def take_position(self) -> int:
         """Take the next free position in the order of the task's outcomes."""
         position = next(self._free_positions)
-        # Running steps have provisional positions, at which the worker records them if it has to
-        # kill this process. Those must not collide with the position that is now taken.
-        self._unrecorded_steps.keep_provisional_positions_above(position)
+        if self._unrecorded_steps.is_in_child_process:
+            # Running steps have provisional positions, at which the worker records them if it has
+            # to kill this process. Those must not collide with the position that is now taken.
+            self._unrecorded_steps.keep_provisional_positions_above(position)
         return position
 
     # ------------------------------------------------------------ records to send
@@ -163,12 +164,10 @@ class RecordOutbox:
 
     def _uses_patches_versions_or_renames(self, call_note: Note) -> bool:
         """Return whether the task has a patch or a raised `version=`, or the step was renamed."""
-        has_called_patched = bool(call_note.patches)
-        has_declared_patches = bool(call_note.declared_patches)
-        uses_patches = self._has_recorded_markers or has_called_patched or has_declared_patches
+        uses_patches = self._has_recorded_markers or call_note.patches or call_note.declared_patches
         has_raised_version = call_note.version > FIRST_VERSION
         is_step_renamed = call_note.original_name != ""
-        return uses_patches or has_raised_version or is_step_renamed
+        return bool(uses_patches) or has_raised_version or is_step_renamed
 
     def _must_store_code_version(self, step_name: str, call_note: Note) -> bool:
         """Return whether the record that `withdraw` queues needs the code's version and patches.

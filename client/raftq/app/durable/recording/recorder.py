@@ -222,6 +222,9 @@ class StepRecorder:
             ended_at: When the step ended, by `time.monotonic`, for its recorded duration.
         """
         metadata = self._replay_metadata(step)
+        # A worker of an older release cannot read a value that a codec has stored elsewhere. It
+        # fails on the marked note before it calls the task's function, which might catch the error.
+        note = self._codec.note_for(value, metadata.note) if self._uses_codec else metadata.note
         stored_failures = [failure.stored for failure in metadata.caught_failures]
         times = self._start_and_end_times_of_failures(stored_failures) if stored_failures else {}
         # A step that has called no function has no `began_at`, and has taken no time.
@@ -235,7 +238,7 @@ class StepRecorder:
                 value,
                 children=tasks_by_queue,
                 position=metadata.position,
-                note=self._mark_note_if_value_is_offloaded(metadata.note, value),
+                note=note,
                 failures=stored_failures,
                 durations=self._durations_as_of_now(times),
             ),
@@ -253,14 +256,6 @@ class StepRecorder:
         has_any_earlier_call_failed = step.failure_count_at_call > 0
         caught_failures = self._failures.held_before(step) if has_any_earlier_call_failed else []
         return ReplayMetadata(caught_failures, step.position, notes.encode(step.note))
-
-    def _mark_note_if_value_is_offloaded(self, note: bytes, encoded_value: bytes) -> bytes:
-        """Return a step's note, marked as encoded if a codec has stored the value elsewhere.
-
-        A worker of an older release cannot read such a value. It then fails on the note, before it
-        calls the task's function, which might catch the error.
-        """
-        return self._codec.note_for(encoded_value, note) if self._uses_codec else note
 
     # ------------------------------------------------------------ waits
 

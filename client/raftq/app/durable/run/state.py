@@ -101,7 +101,8 @@ class RunState:
             # A wait has put off its suspension while it asks for a signal that has already arrived.
             # No other operation may run meanwhile, so the task is suspended after all.
             self.stop_and_raise(suspension)
-        if self._attempt.is_lost_or_stopping:
+        control = self._attempt.control
+        if control.is_lost or control.is_unwanted:
             self.abandon_and_raise("the worker is stopping the attempt, or has lost its lease")
         if self.fatal_error is not None:
             # Do not raise the error itself: a loop with `except Exception` would catch it forever.

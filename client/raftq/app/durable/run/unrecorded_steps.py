@@ -53,7 +53,7 @@ class UnrecordedSteps:
 
     def __init__(self, *, send_to_worker: SendStartedSteps | None) -> None:
         self._send_to_worker: Final = send_to_worker
-        self._is_in_child_process: Final = send_to_worker is not None
+        self.is_in_child_process: Final = send_to_worker is not None
         self._send_lock: Final = threading.RLock()
         self._steps_by_name: Final[dict[str, _StartedStep]] = {}
         self._last_taken_position = 0
@@ -65,13 +65,13 @@ class UnrecordedSteps:
     def add(self, step: DurableOperation, note: bytes) -> None:
         """Remember a step that has started, with the note to record if it is interrupted."""
         self._steps_by_name[step.name] = _StartedStep(note, step.began_at)
-        if self._is_in_child_process:
+        if self.is_in_child_process:
             self._number_and_send_to_worker()
 
     def remove(self, name: str) -> None:
         """Stop tracking a step, because the cluster now has a record of it."""
         was_tracked = self._steps_by_name.pop(name, None) is not None
-        if was_tracked and self._is_in_child_process:
+        if was_tracked and self.is_in_child_process:
             self._number_and_send_to_worker()
 
     def keep_provisional_positions_above(self, taken_position: int) -> None:
@@ -83,7 +83,7 @@ class UnrecordedSteps:
         Args:
             taken_position: A position that another record now has.
         """
-        if not self._is_in_child_process:
+        if not self.is_in_child_process:
             return  # Without a child process, the worker assigns the positions only when it stops.
         with self._send_lock:
             self._last_taken_position = max(self._last_taken_position, taken_position)
