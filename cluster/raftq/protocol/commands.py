@@ -738,7 +738,7 @@ def checked_follow_ups(parts: list[EnqueuePart]) -> list[EnqueuePart]:
 
 def fans_out(item: object) -> bool:
     """Return whether a settlement has more than one follow-up, so that the backlog grows."""
-    if not isinstance(item, AckItem | AgainItem) or not item.follow_ups:
+    if not isinstance(item, (AckItem, AgainItem)) or not item.follow_ups:
         return False
     return sum([len(part.tasks) for part in item.follow_ups]) > 1
 

@@ -118,3 +118,18 @@ def test_limits_hold_and_a_free_slot_is_always_asked_for(data: st.DataObject) ->
     idle = [each for each in slots.shares if not each.asked and each.used < each.limit]
     free = concurrency - sum(each.used for each in slots.shares)
     assert not (idle and free), "a free slot is not requested although a queue is below its limit"
+
+
+def test_a_prefetch_request_is_made_earlier_only_if_it_shares_an_entry() -> None:
+    slots = Slots(1, ["a"], {}, lambda: 100)
+    (share,) = slots.shares
+    granted(slots, share, 1)
+    granted(slots, share, 100)
+    for _ in range(40):
+        slots.release("a")
+    slots.offer_entry()
+    assert slots.take(share) == 0
+    slots.release("a")
+    assert slots.take(share) == 0, "the offered entry has been sent"
+    slots.offer_entry()
+    assert share.wake.is_set() and slots.take(share) == 41

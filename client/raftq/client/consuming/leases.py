@@ -414,6 +414,8 @@ class Settlements:
         on_settled: Called with each item and the cluster's response to it.
         batch_size: The maximum number of items in one request.
         leases: The leases whose progress is recorded before their outcomes. None by default.
+        on_sending: Called one event-loop iteration before each batch is sent, so that a task that
+            it wakes can add a request to the same write. None by default.
         on_answered: Called with the duration of each request in seconds. None by default.
     """
 
@@ -425,6 +427,7 @@ class Settlements:
         on_error: ErrorReporter = _log_error,
         batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX,
         leases: HeldLeases[Any] | None = None,
+        on_sending: Callable[[], None] | None = None,
         on_answered: Callable[[float], None] | None = None,
     ) -> None:
         self.client = client
@@ -432,6 +435,7 @@ class Settlements:
         self.on_error = on_error
         self.batch_size = batch_size
         self.leases = leases
+        self.on_sending = on_sending
         self.on_answered = on_answered
 
         self._outboxes: dict[tuple[_Send, int, bool, int], _Outbox] = {}
@@ -457,9 +461,9 @@ class Settlements:
 
     def _outbox(self, send: _Send, group: int, has_progress: bool, number: int = 0) -> _Outbox:
         key = send, group, has_progress, number
-        if key not in self._outboxes:
-            self._outboxes[key] = _Outbox(send, has_progress, deque())
-        return self._outboxes[key]
+        if (outbox := self._outboxes.get(key)) is None:
+            outbox = self._outboxes[key] = _Outbox(send, has_progress, deque())
+        return outbox
 
     def _background_outbox(self, group: int, has_progress: bool) -> _Outbox | None:
         """Return an idle outbox for a background ack, or None if it must go in an ordinary batch.
@@ -493,11 +497,13 @@ class Settlements:
         )
 
     async def _send_all(self, outbox: _Outbox) -> None:
-        await asyncio.sleep(0)  # Outcomes from the same event-loop iteration join the batch.
-        outbox.is_sending, outbox.fan_out_bytes = True, 0
         bytes_max = _BATCH_BYTES_MAX
         try:
             while outbox.items:
+                if self.on_sending is not None:
+                    self.on_sending()
+                await asyncio.sleep(0)  # Outcomes from this event-loop iteration join the batch.
+                outbox.is_sending, outbox.fan_out_bytes = True, 0
                 batch = self._next_batch(outbox.items, bytes_max)
                 if await self._send_batch(outbox, batch):
                     bytes_max = min(bytes_max + bytes_max // 8, _BATCH_BYTES_MAX)
@@ -551,19 +557,16 @@ class Settlements:
 def _size_bytes(item: Settlement) -> int:
     """Estimate an encoded item. A character takes up to 4 bytes, and a task id takes 18."""
     size = 0
-    match item:
-        case AckItem(result=value) | AgainItem(payload=value):
-            size = len(value or b"")
-            for part in item.follow_ups:
-                size += sum(len(task.payload) + _FOLLOW_UP_BYTES for task in part.tasks)
-        case FailItem():
-            size = 4 * len(item.error)
-        case SuspendItem():
-            for wait in waits_of(item):
-                characters = sum(map(len, (wait.name, wait.value_type, *wait.signals)))
-                size += len(wait.note) + 18 * len(wait.tasks) + 4 * characters + 30
-        case _:
-            pass
+    if isinstance(item, (AckItem, AgainItem)):
+        size = len((item.result if isinstance(item, AckItem) else item.payload) or b"")
+        for part in item.follow_ups:
+            size += sum(len(task.payload) + _FOLLOW_UP_BYTES for task in part.tasks)
+    elif isinstance(item, FailItem):
+        size = 4 * len(item.error)
+    elif isinstance(item, SuspendItem):
+        for wait in waits_of(item):
+            characters = sum(map(len, (wait.name, wait.value_type, *wait.signals)))
+            size += len(wait.note) + 18 * len(wait.tasks) + 4 * characters + 30
     return size
 
 

@@ -67,6 +67,8 @@ class Share:
     """Whether the last request was granted any tasks."""
     has_backlog: bool = False
     """Whether the last request was granted all the tasks that it asked for."""
+    may_join_outcomes: bool = False
+    """Whether a request that is made now shares a write, and so a log entry, with outcomes."""
     poll: asyncio.Timeout | None = None
     """The scope of the request in flight. Expiring it cancels the request."""
     wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -138,6 +140,7 @@ class Slots:
         anyway, so its slots stay reserved for the retry.
         """
         share.wake.clear()
+        joins_outcomes, share.may_join_outcomes = share.may_join_outcomes, False
         if share.asked:
             return share.asked
         free = self._concurrency - sum(share.used for share in self.shares)
@@ -150,8 +153,9 @@ class Slots:
         unreserved = free - len(underserved)
         count = min(unreserved, share.limit - share.used) + extra
         count = min(count, limits.LEASES_PER_CALL_MAX)
-        # While half of the prefetch remains, a request is not worth its log entry.
-        if count <= extra // 2:
+        # While half of the prefetch remains, a request is not worth a log entry of its own. One
+        # that shares an entry is made a little earlier, so that a backlog rarely gets that far.
+        if count <= (extra * 2 // 5 if joins_outcomes else extra // 2):
             return 0
         startable = max(unreserved - self._prefetch, 0)
         if not share.used:
@@ -161,6 +165,13 @@ class Slots:
         share.asked = 1 if len(self.shares) > 1 and not share.is_busy else count
         share.prefetch = max(share.asked - startable, 0)
         return share.asked
+
+    def offer_entry(self) -> None:
+        """Let the shares with a backlog add a request to the outcomes that are about to be sent."""
+        for share in self.shares:
+            if share.has_backlog and not share.asked:
+                share.may_join_outcomes = True
+                share.wake.set()
 
     def may_wait(self, share: Share) -> bool:
         """Return whether a request may long-poll. Many slots must not be tied up by one queue."""

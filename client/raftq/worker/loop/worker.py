@@ -213,7 +213,9 @@ class Worker:
         self._deferred_failures: list[FailItem] = []
         """Failures of attempts that cannot be stopped. They are recorded last, at shutdown."""
         self._is_requeueing = False
-        self._settlements = Settlements(client, on_settled=self._on_settled, leases=self._leases)
+        self._settlements = Settlements(
+            client, on_settled=self._on_settled, leases=self._leases, on_sending=self._on_sending
+        )
         if self._spread is not None:
             self._settlements.on_answered = self._spread.ack_latency.record
         self._feeds = FeedSender(client, self._leases)
@@ -354,11 +356,13 @@ class Worker:
         """Lease whenever `share` has a free slot. The queues `neighbors` compete for its slots."""
         request: LeaseRequest | None = None  # It is retried until the cluster answers it.
         while not self._stopping.is_set():
+            joins_outcomes = share.may_join_outcomes  # They are sent in this iteration.
             reserved_slots = self._slots.take(share)
             if not reserved_slots:
                 await share.wake.wait()
                 continue
-            await asyncio.sleep(0)  # New tasks start and outcomes are sent before the next request.
+            if not joins_outcomes:
+                await asyncio.sleep(0)  # New tasks start and outcomes are sent before the request.
             if self._stopping.is_set():
                 return
             if request is None:
@@ -602,9 +606,13 @@ class Worker:
         if self._spread is not None and self._spread.has_groups:
             # If its group is down, a suspect from another group must not wait for the response.
             self._isolation.shorten(held.token, TURN_SECONDS)
-        # Under a backlog, acks share their entries with leases anyway.
+        # Under a backlog, acks share their entries with leases anyway; see `_on_sending`.
         may_wait = self._acks_in_background and held.accepts_background_ack and not self._waiting
         self._settlements.add(outcome, may_wait=may_wait)
+
+    def _on_sending(self) -> None:
+        if self._waiting and self._prefetched.estimator is not None:
+            self._slots.offer_entry()
 
     def _report_log(self, run: Run) -> None:
         self._report(run, run.log.decode(errors="ignore"))  # Its first character may be cut.
