@@ -20,6 +20,7 @@ def _reload_without_log(engine: Inside) -> None:
     engine.log.add(*previous)
     engine.log.add(*last)
     engine._raft.skip_to(last.index)
+    engine.applied_index = last.index
 
 
 @mutation("hash-comparison", "nodes do not compare state hashes", "diverged-state")

@@ -103,7 +103,7 @@ def _ack_term() -> list[Patch]:
         for peer, parked in self._incoming.items():
             self._incoming[peer] = [replace(old, term=current_term) for old in parked]
         self._outgoing = [
-            held._replace(message=replace(held.message, term=current_term))
+            replace(held, message=replace(held.message, term=current_term))
             for held in self._outgoing
         ]
         on_durable(self, current_term)
