@@ -122,7 +122,7 @@ def _before_publish(sender: str, body: Any, headers: Any, **_: Any) -> None:
 
 
 def _after_publish(**_: Any) -> None:
-    # With that setting, the channel resets the flag after the event.
+    # With `task_send_sent_event`, the channel resets the flag after the event.
     if sending.is_continuation.get() and not _app.conf.task_send_sent_event:
         sending.is_continuation.set(False)
 

@@ -414,8 +414,8 @@ class Settlements:
         on_settled: Called with each item and the cluster's response to it.
         batch_size: The maximum number of items in one request.
         leases: The leases whose progress is recorded before their outcomes. None by default.
-        on_sending: Called one event-loop iteration before each batch is sent, so that a task that
-            it wakes can add a request to the same write. None by default.
+        on_sending: Called before a batch is sent. If it returns True, the batch waits for one
+            event-loop iteration, so that another request can share its write. None by default.
         on_answered: Called with the duration of each request in seconds. None by default.
     """
 
@@ -427,7 +427,7 @@ class Settlements:
         on_error: ErrorReporter = _log_error,
         batch_size: int = limits.SETTLEMENTS_PER_CALL_MAX,
         leases: HeldLeases[Any] | None = None,
-        on_sending: Callable[[], None] | None = None,
+        on_sending: Callable[[], bool] | None = None,
         on_answered: Callable[[float], None] | None = None,
     ) -> None:
         self.client = client
@@ -497,13 +497,13 @@ class Settlements:
         )
 
     async def _send_all(self, outbox: _Outbox) -> None:
+        await asyncio.sleep(0)  # Outcomes from the same event-loop iteration join the batch.
+        outbox.is_sending, outbox.fan_out_bytes = True, 0
         bytes_max = _BATCH_BYTES_MAX
         try:
             while outbox.items:
-                if self.on_sending is not None:
-                    self.on_sending()
-                await asyncio.sleep(0)  # Outcomes from this event-loop iteration join the batch.
-                outbox.is_sending, outbox.fan_out_bytes = True, 0
+                if self.on_sending is not None and not outbox.has_progress and self.on_sending():
+                    await asyncio.sleep(0)
                 batch = self._next_batch(outbox.items, bytes_max)
                 if await self._send_batch(outbox, batch):
                     bytes_max = min(bytes_max + bytes_max // 8, _BATCH_BYTES_MAX)

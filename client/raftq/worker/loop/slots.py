@@ -68,7 +68,7 @@ class Share:
     has_backlog: bool = False
     """Whether the last request was granted all the tasks that it asked for."""
     may_join_outcomes: bool = False
-    """Whether a request that is made now shares a write, and so a log entry, with outcomes."""
+    """Whether the next request is likely to share a write, and so a log entry, with outcomes."""
     poll: asyncio.Timeout | None = None
     """The scope of the request in flight. Expiring it cancels the request."""
     wake: asyncio.Event = field(default_factory=asyncio.Event)

@@ -356,7 +356,7 @@ class Worker:
         """Lease whenever `share` has a free slot. The queues `neighbors` compete for its slots."""
         request: LeaseRequest | None = None  # It is retried until the cluster answers it.
         while not self._stopping.is_set():
-            joins_outcomes = share.may_join_outcomes  # They are sent in this iteration.
+            joins_outcomes = share.may_join_outcomes  # They follow this request in the same write.
             reserved_slots = self._slots.take(share)
             if not reserved_slots:
                 await share.wake.wait()
@@ -610,9 +610,12 @@ class Worker:
         may_wait = self._acks_in_background and held.accepts_background_ack and not self._waiting
         self._settlements.add(outcome, may_wait=may_wait)
 
-    def _on_sending(self) -> None:
-        if self._waiting and self._prefetched.estimator is not None:
-            self._slots.offer_entry()
+    def _on_sending(self) -> bool:
+        """Return whether a prefetch request may join the outcomes that are about to be sent."""
+        if not self._waiting or self._prefetched.estimator is None:
+            return False
+        self._slots.offer_entry()
+        return True
 
     def _report_log(self, run: Run) -> None:
         self._report(run, run.log.decode(errors="ignore"))  # Its first character may be cut.
