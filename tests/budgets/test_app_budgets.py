@@ -16,8 +16,8 @@ from raftq.local_cluster import LocalCluster
 from raftq.worker.loop.app_worker import AppWorker
 from raftq.worker.loop.settings import WorkerSettings, plan_queues
 
-ENQUEUE_CALLS_MAX = {"plain": 85, "options and a model": 131}
-ROUND_TRIP_CALLS_MAX = {"plain": 374, "options and a model": 456}
+ENQUEUE_CALLS_MAX = {"plain": 79, "options and a model": 125}
+ROUND_TRIP_CALLS_MAX = {"plain": 355, "options and a model": 440}
 ARGUMENT = "x" * 256
 
 

@@ -98,12 +98,12 @@ async def round_trip_with_options(client, measure):
 
 COUNTS = ("calls in the nodes", "calls in the client", "log entries", "fsyncs", "SQL statements")
 BUDGETS = {
-    single_enqueue: (916, 60, 1, 3, 0),
-    round_trip: (2_137, 307, 2, 6, 1.64),
-    batched_life_cycle: (58, 2.8, 0.03, 0.09, 0.11),
-    batched_life_cycle_with_bytes: (58, 2.8, 0.03, 0.09, 0.11),
-    batched_life_cycle_with_options: (85, 2.8, 0.03, 0.09, 0.11),
-    round_trip_with_options: (2_176, 307, 2, 6, 1.64),
+    single_enqueue: (820, 49, 1, 3, 0),
+    round_trip: (1_919, 263, 2, 6, 1.64),
+    batched_life_cycle: (52, 1.6, 0.03, 0.09, 0.11),
+    batched_life_cycle_with_bytes: (52, 1.6, 0.03, 0.09, 0.11),
+    batched_life_cycle_with_options: (81, 1.6, 0.03, 0.09, 0.11),
+    round_trip_with_options: (1_952, 263, 2, 6, 1.64),
 }
 
 

@@ -1,10 +1,12 @@
 """Group commit: one fsync runs at a time, and all writes made meanwhile share the next one.
 
-fsync runs on a background thread. The event loop never calls it, so a hanging disk cannot silence
-a node. While the disk is fast, the loop waits up to 2 ms for a small fsync instead of for a
-callback, because that wake-up is 20% of the cost of replicating one entry. A disk that turns slow
-thus blocks the loop for 2 ms, up to four times. For every other fsync, the loop waits only until
-the thread has started, and at most `_START_SECONDS`.
+fsync runs on a background thread, so that a hanging disk cannot silence a node. Only a single
+voter, which has no peers to replace it, calls fsync on the event loop.
+
+While the disk is fast, the loop waits up to 2 ms for a small fsync instead of for a callback,
+because that wake-up is 20% of the cost of replicating one entry. A disk that turns slow thus blocks
+the loop for 2 ms, up to four times. For every other fsync, the loop waits only until the thread has
+started, and at most `_START_SECONDS`.
 """
 
 import asyncio
