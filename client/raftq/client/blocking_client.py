@@ -157,8 +157,8 @@ class Client:
         if self._unusable_reason is not None:
             raise InvalidRequest(self._unusable_reason)
         if (direct := self._thread.direct) is not None and type(call) is Inline:
-            inline: Inline[R] = call
-            return direct.run(inline.call)
+            result: R = direct.run(call)
+            return result
         return self._thread.bridge.run(lambda: call(self._client))
 
     def close(self) -> None:

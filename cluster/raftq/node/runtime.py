@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import suppress
 from selectors import DefaultSelector, SelectorKey
-from typing import Final
+from typing import Any, Final
 
 import google_crc32c
 
@@ -118,7 +118,7 @@ class MemoryTrimmer:
 class _NodeLoop(asyncio.SelectorEventLoop):
     """Reads the same clock as its base class, without a Python call. A request reads it often."""
 
-    time = staticmethod(time.monotonic)
+    time: Any = staticmethod(time.monotonic)
 
 
 class LoopMonitor(DefaultSelector):

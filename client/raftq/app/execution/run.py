@@ -101,7 +101,7 @@ class Run:
     payload: bytes
     lost: asyncio.Event = field(default_factory=asyncio.Event)
     is_cancelled: bool = False
-    follow_ups: list[tuple[str, NewTask]] = field(default_factory=list)
+    follow_ups: list[tuple[str, NewTask]] = field(default_factory=list[tuple[str, NewTask]])
     tell: Callable[[bytes], None] = _ignore
     pause_ms: Callable[[int], int | None] = default_retry_delay
     wait_for: Callable[[Sequence[UUID]], None] = _ignore

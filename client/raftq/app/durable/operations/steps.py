@@ -117,9 +117,9 @@ class Steps:
         If the step fails, the coroutine returns the exception instead of raising it. The exception
         may be StopIteration, which a coroutine cannot raise.
         """
-        function: object = call.work[0]
+        function = call.work[0]
         if type(function) is SqlStep:  # The user has wrapped the function in `transactional(…)`.
-            return self._replay_or_perform_sql_step(call, function)
+            return self._replay_or_perform_sql_step(call, cast(Any, function))
         perform = partial(self._perform, call, call.driver.call, self._encode)
         return self._runner.replay_or_perform(
             call.driver, call.name, _KINDS, call.note, perform=perform
@@ -192,7 +192,7 @@ class Steps:
             )
             return error
         if isinstance(value, CoroutineType):
-            _reject_coroutine(call.name, value)
+            _reject_coroutine(call.name, cast("Coroutine[Any, Any, object]", value))
         recorded_step = await self._recorder.record_value(call.driver, step, encode(call, value))
         if began_after_time_limit:
             # The task has caught its time limit, and this step may be a refund. If an

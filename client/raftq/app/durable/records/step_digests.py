@@ -67,13 +67,13 @@ def _digest_encodable(values: list[object]) -> bytes:
         return digest(ascii(values).encode())
 
 
-def _encodable_scalar_or_none(value: Any) -> object:
+def _encodable_scalar_or_none(value: object) -> object:
     """Return the form in which a scalar is digested, or None for anything but a scalar."""
-    kind: type = type(value)
+    kind = type(value)
     if kind is str or kind is bytes:
         return [value]  # The list distinguishes the string "1.5" from `str(1.5)` below.
     if kind is int:
-        return hex(value)  # MessagePack and `str` reject very large integers.
+        return hex(cast(int, value))  # MessagePack and `str` reject very large integers.
     if real_class(kind) in _SCALAR_TYPES:  # `real_class` sees through freezegun's fake dates.
         return str(value)  # It is a float, a bool, None, a UUID, a Decimal, a date or a time.
     return value.name if isinstance(value, Enum) else None
