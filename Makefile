@@ -199,8 +199,9 @@ dbos: setup
 	$(BIN)/uv pip install --quiet --python .venv-dbos --editable . dbos
 	@command -v initdb >/dev/null || test -d /usr/lib/postgresql || apt-get install --yes postgresql
 
-bench-record: setup ## Update the published figures of `raftq bench`; ARGS selects runs.
+bench-record: setup ## Update the published figures of `raftq bench`, and its example in the reference; ARGS selects runs.
 	$(BIN)/python -m tests.generators.performance record $(ARGS)
+	$(BIN)/python -m tests.generators.reference
 
 bench-plots: setup ## Measure throughput against backlog size and worker count.
 	$(BIN)/python -m tests.generators.performance record curves
