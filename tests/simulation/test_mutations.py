@@ -97,7 +97,7 @@ SEEDS: dict[str, tuple[str, int, int]] = {
     "client-ids": ("crashes", 3, 0),
     "enqueue-once": ("crashes", 3, 0),
     "lease-once": ("crashes", 3, 1),
-    "fencing": ("freezes", 3, 1),
+    "fencing": ("freezes", 3, 3),
     "apply-shell": ("calm", 3, 2),
     "whole-dump": ("lagging", 3, 0),
     "determinism": ("calm", 3, 0),
