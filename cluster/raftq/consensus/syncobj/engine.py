@@ -468,7 +468,7 @@ class Engine:
         self._applying.abandon()
         try:
             last, previous = self._snapshots.load()
-        except Exception as error:
+        except BaseException as error:  # PySyncObj swallows even a stopped node's GreenletExit.
             self.failure = self.failure or error
             raise
         self._loaded_index = last.index
