@@ -202,8 +202,10 @@ def test_tasks_use_the_database_of_a_django_test(project, django_page, command, 
 
 def test_the_django_page_works_with_workers(project, django_page):
     assert project.start("python manage.py migrate").wait(100) == 0, project.lines("log", str)
-    for command, program in zip(*django_page, strict=True):
+    commands, programs = django_page
+    for command in commands:
         project.start(command)
+    for program in programs:
         project.run(SETUP + program)
 
 

@@ -55,8 +55,10 @@ def page(project):
 @pytest.mark.usefixtures("installed_python")
 @pytest.mark.parametrize("nodes", [3])
 def test_manual_page_works_across_a_leader_failure(project, page):
-    for command, program in zip(*page, strict=True):
+    commands, programs = page
+    for command in commands:
         project.start(command)
+    for program in programs:
         project.run(program)
     project.run(f"""
 import asyncio, datetime, pytest

@@ -17,10 +17,11 @@ def note(text):
 @pytest.mark.usefixtures("installed_python")
 @pytest.mark.parametrize("nodes", [3])
 def test_manual_page_works_across_a_leader_failure(project):
-    (command,), (program,) = project.save_page("dramatiq")
+    (command,), programs = project.save_page("dramatiq")
     project.save("shop.py", MORE)
     worker = project.start(f"{command} -p 1 -t 4")
-    project.run(program)
+    for program in programs:
+        project.run(program)
     project.run(f"""
 from dramatiq.rate_limits import ConcurrentRateLimiter
 from shop import *

@@ -4,6 +4,7 @@ import json
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Generator
 from pathlib import Path
 
@@ -79,6 +80,19 @@ def test_the_tests_of_the_examples_pass_without_a_cluster(directory: Path) -> No
     stdout, _ = running.communicate(timeout=90)
     assert running.returncode == 0, stdout
     assert "8 passed" in stdout
+
+
+def test_a_task_runs_without_a_cluster(directory: Path) -> None:
+    """This does not use `run`, because the App logs a warning and leaves its event loop open."""
+    ended = subprocess.run(
+        [sys.executable, "without_cluster.py"],
+        cwd=directory,
+        env=ENVIRONMENT,
+        capture_output=True,
+        text=True,
+        timeout=90,
+    )
+    assert (ended.returncode, ended.stdout) == (0, "Hello to ada@example.org\n"), ended.stderr
 
 
 def test_the_tests_of_the_django_site_pass_without_a_cluster(directory: Path) -> None:
