@@ -1,9 +1,10 @@
 """Entries of a released version keep their effect forever, so that old and new nodes agree.
 
-The recordings are random histories of every command; see
+The recordings are random histories of every command, and scripted ones of rare rules; see
 `tests/support/compatibility/recorded_entries.py`.
 """
 
+import re
 from pathlib import Path
 from typing import Final, get_args
 
@@ -14,6 +15,7 @@ from tests.support.compatibility.recorded_entries import (
     History,
     make_bounds_small,
     outcome_of,
+    path_of,
     read,
 )
 from tests.support.state_machine.command_strategies import (
@@ -29,7 +31,9 @@ from tests.support.state_machine.command_strategies import (
 )
 from tests.support.state_machine.samples import sample_of
 
-from raftq.core.commands import settle
+from raftq import core
+from raftq.core.commands import lease, older_schedules, released_clients, settle
+from raftq.core.limiting.reservations import Reservations
 from raftq.core.machine import Machine
 from raftq.core.state.table import Table
 from raftq.protocol.commands import (
@@ -48,8 +52,10 @@ from raftq.protocol.commands import (
     WorkerLease,
 )
 from raftq.protocol.feeds import Emit
+from raftq.protocol.fields import TaskState
 from raftq.protocol.history import MarkSecrets
 from raftq.protocol.replies import SettledTask
+from raftq.protocol.versions import ENTRY_VERSION, Since
 from raftq.protocol.wire.entries import Entry, decode_entry
 
 SINCE: Final = {
@@ -106,8 +112,43 @@ def test_recordings_cover_every_command() -> None:
     for recording in RECORDINGS:
         entries = [decode_entry(each.entry) for one in read(recording) for each in one.steps]
         kinds = {type(command) for entry in entries for command in entry.commands}
-        later = {kind for kind, since in SINCE.items() if since > entries[0].version}
+        version = max(entry.version for entry in entries)
+        later = {kind for kind, since in SINCE.items() if since > version}
         assert set(get_args(Command)) - kinds <= {FoundCluster, *later}
+
+
+def newest_rules() -> list[str]:
+    """Return the features of the newest entry version that the state machine checks."""
+    source = "".join(path.read_text() for path in Path(core.__file__).parent.rglob("*.py"))
+    # Spilling has no replicated effect, and the rules of limits have their own test.
+    names = set(re.findall(r"Since\.([A-Z_]+)", source)) - {"SPILLING", "TENANT_LIMITS"}
+    return sorted(name for name in names if getattr(Since, name) == ENTRY_VERSION)
+
+
+@pytest.mark.parametrize("rule", newest_rules())
+def test_newest_recording_uses_every_new_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_bounds_small(monkeypatch)
+    monkeypatch.setattr(Since, rule, ENTRY_VERSION + 1)
+    assert any(map(first_difference, read(path_of(ENTRY_VERSION)))), (
+        "add a scenario to tests/support/compatibility/recorded_entries_of_rules.py"
+    )
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "without_rule"),
+    [
+        (released_clients, "with_opt_outs", lambda table, entry: entry),
+        (older_schedules, "exempt_keyless", lambda *_: None),
+        (older_schedules, "before_change", lambda *_: None),
+        (older_schedules, "bind", lambda *_: None),
+        (lease, "may_be_chosen", lambda table, task: task.state is TaskState.READY),
+        (Reservations, "claim_against", lambda *_: None),
+    ],
+)
+def test_recording_of_version_12_uses_the_rules_of_limits(owner, name, without_rule, monkeypatch):
+    make_bounds_small(monkeypatch)
+    monkeypatch.setattr(owner, name, without_rule)
+    assert any(map(first_difference, read(path_of(12))))
 
 
 def test_changed_behaviour_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Records random histories of log entries together with their effects.
+"""Records scripted and random histories of log entries together with their effects.
 
 The release that introduces an entry version records them once with `python -m
 tests.support.compatibility.recorded_entries`. Every later version must produce the same effects,
@@ -6,6 +6,7 @@ because old and new nodes apply the same entries during an upgrade. A recording 
 """
 
 import zlib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from google_crc32c import value as crc32c
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Struct
+from tests.support.compatibility.recorded_entries_of_rules import scenarios
 from tests.support.state_machine import command_strategies as some
 from tests.support.state_machine.machines import entry
 from tests.support.state_machine.play import Play
@@ -88,7 +90,29 @@ def _as_recorded(reply):
 
 
 def record() -> list[History]:
-    """Play random histories with the machine of this program."""
+    """Play all histories with the machine of this program."""
+    return [*map(_record_scenario, scenarios()), *_record_random_histories()]
+
+
+def _record_scenario(scenario: Callable[[], None]) -> History:
+    steps, machines, apply = list[Step](), set[Machine](), Machine.apply
+
+    def apply_and_record(machine: Machine, raw: bytes, index: int) -> Applied:
+        assert index == len(steps) + 1, "a replay numbers the entries from 1"
+        machines.add(machine)
+        applied = apply(machine, raw, index)
+        steps.append(Step(raw, outcome_of(machine, applied)))
+        return applied
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Machine, "apply", apply_and_record)
+        scenario()
+    (machine,) = machines
+    machine.check_invariants()
+    return History(steps, machine.content_hash())
+
+
+def _record_random_histories() -> list[History]:
     recorded: list[History] = []
     any_kind = some.weighted(*some.KINDS.values())
     steps_ms = st.sampled_from([0, 0, 0, 1, 400, 1_000, 5_000])

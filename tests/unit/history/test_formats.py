@@ -7,7 +7,7 @@ from tests.support.compatibility.history_fixture import path_of, story_with_a_bl
 from tests.support.state_machine.machines import task_id
 
 from raftq.history import database, feeds, tasks
-from raftq.history.messages import GetFeed, GetNotes, GetResults
+from raftq.history.messages import Cut, GetFeed, GetNotes, GetResults
 from raftq.protocol import history
 
 
@@ -65,3 +65,13 @@ def test_a_file_that_claims_format_1_but_has_blocks_is_damaged(open_store):
     open_store().db.execute("PRAGMA user_version = 1")
     with pytest.raises(database.Damaged):
         open_store()
+
+
+def test_the_status_that_version_0_4_0_stores_is_read(open_store):
+    """It has gained items without a new format, so no file of a format contains them."""
+    stored = bytes.fromhex("9e090090000500a0a0c000930704080600c2")
+    store = open_store()
+    store.db.execute("UPDATE status SET content = ?", (stored,))
+    status = database.read_status(store.db)
+    assert (status.through, status.results_cut_at_ms, status.trimmed_to_bytes) == (9, 5, 6)
+    assert status.cut == Cut(until_ms=7, finished_ms=4, index=8)

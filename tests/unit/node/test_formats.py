@@ -4,12 +4,14 @@ import asyncio
 import json
 import shutil
 from base64 import b64decode
+from contextlib import closing
 from pathlib import Path
-from typing import Final, cast
+from typing import Final, cast, get_args
 
 import msgspec
 import pytest
 from google_crc32c import value as crc32c
+from tests.support.compatibility import recorded_entries
 from tests.support.compatibility.format_fixtures.writing import NODE, Fixture, payload, task_id
 from tests.support.compatibility.recorded_time import set_clock
 from tests.support.real_nodes.replicas import Group
@@ -18,6 +20,8 @@ from tests.support.state_machine.machines import Driver, entry
 from raftq.consensus.state_machine.offline import replay_directory
 from raftq.consensus.state_machine.payload_store import dump_chunks
 from raftq.core.machine import Machine
+from raftq.core.snapshots import chunks
+from raftq.core.snapshots.limit_rows import LimiterRow
 from raftq.core.tasks.task import is_parked
 from raftq.node import recover, restore, verify
 from raftq.node.verify import load_backup
@@ -27,15 +31,29 @@ from raftq.protocol.options import TaskFilter
 from raftq.protocol.replies import Leased, Settled
 from raftq.protocol.topics import family_of
 from raftq.protocol.versions import BACKUP_FORMATS_READABLE, SNAPSHOT_FORMATS_READABLE
+from raftq.protocol.wire.entries import decode_entry
 from raftq.storage.backups import encode_backup
 from raftq.storage.files import RealFiles
 from raftq.storage.inspect import inspect_path
 from raftq.storage.record import read_record
+from raftq.storage.snapshots import read_snapshot
 
 FIXTURES: Final = Path(__file__).parents[2] / "fixtures"
 FORMATS: Final = [each for each in range(1, 100) if (FIXTURES / f"format_{each}").is_dir()]
 FILES: Final = RealFiles()
 HOUR_MS: Final = 3_600_000
+ABSENT_CHUNKS: Final = {
+    # Only earlier formats have these.
+    chunks.HeadChunk,
+    chunks.OutcomesChunk,
+    chunks.TimedOutcomesChunk,
+    chunks.DurableRowsChunk,
+    chunks.LimitKeysChunk,
+    chunks.TasksChunk,  # Tasks with names are stored in a `LabelledTasksChunk` instead.
+    chunks.EvictedIdsChunk,  # It would take until a tombstone expires. Format 3 has one.
+    chunks.PendingNotificationsChunk,  # These last only a few entries on a running node.
+    chunks.PayloadRows,  # These are keyed chunks, which `check` reads.
+}
 
 
 class Old:
@@ -192,8 +210,38 @@ def test_the_newest_fixture_has_a_task_in_every_state_and_place() -> None:
     assert {"not_before", "parents", "order_key", "limit_key", "paused", "leased"} <= reasons
     assert {"fair_key_limit", "override"} <= reasons
     assert machine.was_forgotten(task_id(51))
-    assert machine.settings().quota.tasks_max and len(machine.settings().limits) == 4
-    assert len(machine.schedules.statuses()) == 2
+    assert machine.settings().quota.tasks_max and len(machine.settings().limits) == 5
+    assert len(machine.schedules.statuses()) == 4
+
+
+def test_the_newest_fixture_has_every_kind_of_chunk_and_row() -> None:
+    snapshot = read_snapshot(FILES, FIXTURES / f"format_{max(FORMATS)}" / NODE / "snapshots")
+    with closing(snapshot.keyed):
+        stored = [*map(chunks.decode, snapshot.chunks)]
+    rows = [row for chunk in stored if isinstance(chunk, chunks.LimiterChunk) for row in chunk.rows]
+    missing = {*get_args(chunks.Chunk), *get_args(LimiterRow)} - {*map(type, [*stored, *rows])}
+    assert missing == ABSENT_CHUNKS, "extend tests/support/compatibility/format_fixtures/story.py"
+
+
+def test_the_newest_fixture_replays_every_new_command_and_entry_field(tmp_path, monkeypatch):
+    entries, apply = [], Machine.apply
+
+    def apply_and_note(machine, raw, index):
+        entries.append(decode_entry(raw))
+        return apply(machine, raw, index)
+
+    monkeypatch.setattr(Machine, "apply", apply_and_note)
+    replay_directory(FILES, Old(max(FORMATS), tmp_path).directory)
+    replayed = {type(command) for entry in entries for command in entry.commands}
+    # Whatever the previous version's recording lacks is new.
+    earlier = {
+        type(command)
+        for history in recorded_entries.read(recorded_entries.path_of(entries[-1].version - 1))
+        for step in history.steps
+        for command in decode_entry(step.entry).commands
+    }
+    assert set(get_args(Command)) - earlier - replayed == set()
+    assert any(entry.released_places for entry in entries)
 
 
 def test_a_backup_is_written_again_bit_for_bit(old: Old) -> None:

@@ -3,6 +3,7 @@
 Add each new part of a format here before you write the fixture of that format.
 """
 
+import asyncio
 from collections.abc import Sequence
 
 from tests.support.compatibility.format_fixtures.writing import Propose, payload, task_id
@@ -30,6 +31,7 @@ from raftq.protocol.commands import (
     FireSchedule,
     FreeSlots,
     GroupSetQueue,
+    KeyedSignal,
     Lease,
     RecalledTask,
     RecallTasks,
@@ -71,7 +73,7 @@ from raftq.protocol.groups import (
     SpreadSettings,
 )
 from raftq.protocol.history import Erase, MarkSecrets, RetryTask
-from raftq.protocol.idempotency import key_from_caller
+from raftq.protocol.idempotency import key_from_caller, released_key
 from raftq.protocol.options import (
     Backoff,
     KeyLimit,
@@ -84,7 +86,7 @@ from raftq.protocol.options import (
     TaskOptions,
 )
 from raftq.protocol.replies import Done, Leased, Rejected
-from raftq.protocol.steps import FailedStep
+from raftq.protocol.steps import REPAIR_SIGNAL, FailedStep
 from raftq.protocol.task_limits import (
     NO_LIMIT,
     UNLIMITED_KEY,
@@ -127,12 +129,15 @@ async def before_the_snapshot(propose: Propose) -> None:
     await _families(propose)
     await _settings(propose)
     await _names(propose)
+    await _queues(propose)
     await _durable(propose)
     await _failures(propose, "failures", 130)
     await _long_lived(propose, "rounds", 170)
     await _debounced(propose)
     await _recalled(propose)
     await _tenants(propose, "tenants", 200)
+    await _released_client(propose, "tenants", 240)
+    await _two_phase(propose, "two-phase", 250)
     await _groups(propose)
     await _do(propose, Enqueue("marked", [_new(85)]))
     (marked,) = await _lease(propose, "marked", 1, "marked")
@@ -154,6 +159,7 @@ async def before_the_snapshot(propose: Propose) -> None:
         StepTime(0, expected_ms=5_000),
     )
     await propose(AddToValue("counter", 1, 0), mark=key_from_caller(b"chosen by the caller"))
+    await _reservation(propose)
 
 
 async def after_the_snapshot(propose: Propose) -> None:
@@ -161,10 +167,14 @@ async def after_the_snapshot(propose: Propose) -> None:
     await _failures(propose, "later-failures", 135)
     await _long_lived(propose, "later-rounds", 175)
     await _tenants(propose, "later-tenants", 220)
+    await _released_client(propose, "later-tenants", 245)
+    await _two_phase(propose, "later-two-phase", 255)
     await _do(propose, Enqueue("plain", _plain_tasks(range(10, 13))))
     ready, requeued = await _lease(propose, "plain", 2, "behind-the-snapshot")
     await _do(
         propose,
+        MarkSecrets(requeued, ("*",)),
+        FreeSlots([ready]),
         Ack([AckItem(ready, b"late")]),
         Requeue([RequeueItem(requeued, HOUR_MS)]),
         Enqueue("later", [NewTask(task_id(13), payload(13), not_before_at_ms=TICK_AT_MS)]),
@@ -174,6 +184,7 @@ async def after_the_snapshot(propose: Propose) -> None:
         Cancel([task_id(44)]),
         Signal(task_id(91), "approved", b"by accounting"),
         RetryTask(task_id(93), from_step="ship"),
+        Signal(task_id(132), REPAIR_SIGNAL, b""),
         Enqueue("debounced", [_new(102, _DEBOUNCED)]),
         RetryTask(task_id(110)),
         Sweep(SweepAction.MOVE, TaskFilter(queue="later"), tasks_max=1, to_queue="moved"),
@@ -305,6 +316,19 @@ async def _names(propose: Propose) -> None:
     )
 
 
+async def _queues(propose: Propose) -> None:
+    """A queue that waits for its rate, and a deleted one to which an outcome still refers."""
+    await _do(
+        propose,
+        SetQueue("hourly", QueueChanges(rate=Rate(1, HOUR_MS, 1))),
+        Enqueue("hourly", _plain_tasks([75, 76])),
+        Enqueue("deleted", _plain_tasks([77])),
+        Cancel([task_id(77)]),
+        DeleteQueue("deleted"),
+    )
+    await _lease(propose, "hourly", 1, "hourly")
+
+
 async def _durable(propose: Propose) -> None:
     """Steps, each kind of wait, unread signals, resumable tasks and debounced calls."""
     await _do(propose, Enqueue("durable", _plain_tasks(range(90, 95))))
@@ -321,7 +345,7 @@ async def _durable(propose: Propose) -> None:
         Enqueue("resumable", [_new(98, TaskOptions(depends_on=[task_id(94), task_id(97)]))]),
         Fail([FailItem(each, "outage", is_final=True) for each in (dead, other)]),
         Signal(task_id(95), "unread", b"early"),
-        Signal(task_id(96), "unread", b"early"),
+        KeyedSignal(task_id(96), "unread", b"early", "event 1"),
         Enqueue("debounced", [_new(number, _DEBOUNCED) for number in (100, 101)]),
     )
     (child,) = await _lease(propose, "children", 1, "child")
@@ -411,6 +435,54 @@ async def _tenants(propose: Propose, queue: str, first: int) -> None:
     assert len(tokens) == 7, reply
     # Tenant "a" then has only its empty bucket, and the next throttled call is a delegate.
     await _do(propose, Ack([AckItem(tokens[task_id(first + at)]) for at in (3, 8)]))
+
+
+async def _released_client(propose: Propose, queue: str, number: int) -> None:
+    """A call and a schedule of raftq 0.3.0, which the declaration of `_tenants` does not bind."""
+    export = TaskOptions(name="export")
+    schedule = Schedule(queue, payload(number + 1), every_ms=HOUR_MS, options=export)
+    for command in Enqueue(queue, [_new(number, export)]), SetSchedule(queue, schedule, TICK_AT_MS):
+        assert not isinstance(await propose(command, mark=released_key(None)), Rejected)
+
+
+async def _two_phase(propose: Propose, queue: str, first: int) -> None:
+    """A running holder of a unique key, its confirmed replacement, and an unconfirmed one."""
+    replacing = TaskOptions(
+        unique_key=queue, on_conflict=OnConflict.REPLACE, confirm_within_ms=HOUR_MS
+    )
+    await _do(
+        propose,
+        Enqueue(queue, [_new(first, TaskOptions(unique_key=queue))]),
+        Enqueue(queue, [_new(first + 1, replacing)]),
+        Enqueue(queue, [_new(first + 2, replacing)]),
+    )
+    await _lease(propose, queue, 1, queue)
+    await _do(propose, Confirm([task_id(first + 1)]))
+
+
+async def _reservation(propose: Propose) -> None:
+    """A call with a limit key and an override, which is overtaken at each and then reserves one.
+
+    A reservation lasts only as long as the call has waited, so the snapshot must follow at once.
+    """
+    queue, tasks = "reserving", [LimitedTask("reserving", name) for name in ("both", "key")]
+    of_key, of_override = TaskOptions(name="key"), TaskOptions(name="both", limit_key=UNLIMITED_KEY)
+    calls = [of_key, of_override, TaskOptions(name="both"), *[of_key, of_override] * 2]
+    await _do(
+        propose,
+        DeclareLimit(queue, KeyLimit(1), NO_LIMIT, tasks),
+        SetOverride(queue, "both", KeyLimit(1)),
+        Enqueue(queue, [_new(number, options) for number, options in enumerate(calls, 260)]),
+    )
+    reply = await propose(Lease([queue], len(calls), LEASE_MS, "worker@host", queue))
+    tokens = [lease.token for lease in reply.leases]
+    for turn in range(2):
+        await _do(propose, Ack([AckItem(tokens[turn])]))
+        tokens += await _lease(propose, queue, 1, f"{queue}-{turn}")
+    await asyncio.sleep(5)
+    await _do(propose, Ack([AckItem(tokens[2])]))
+    reply = await propose(Lease([queue], 1, LEASE_MS, "worker@host", f"{queue}-reserved"))
+    assert not reply.leases, reply
 
 
 async def _groups(propose: Propose) -> None:
