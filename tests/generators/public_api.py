@@ -144,6 +144,8 @@ def _documented(release):
 
 def record(release):
     """Yield the lines of the fixture. `raftq` must be imported from the directory `release`."""
+    # With Django 6, raftq 0.3.0 reads a setting when its backend is imported.
+    resolve_name("django.conf:settings").configure()
     exported = set(_exports(release))
     public = {path for path in exported if path.rpartition(".")[0] in PUBLIC_MODULES}
     public |= set(_documented(release))
