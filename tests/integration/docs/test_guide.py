@@ -15,6 +15,9 @@ from raftq.codecs import Encrypt
 from raftq.local_cluster import LocalCluster
 
 PAGES = [Page(f"guide/{path.name}") for path in sorted((DOCS / "guide").glob("*.md"))]
+PAGES += map(
+    Page, ("recipes/request-reply.md", "reference/code-changes.md", "reference/durable-steps.md")
+)
 
 
 def pages(condition):
