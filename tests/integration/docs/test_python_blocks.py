@@ -52,7 +52,7 @@ def modules_of(page, package):
         for name, source in modules.items():
             source = re.sub(rf"\bfrom {top}\b", f"from {package}.{top}", source)
             modules[name] = re.sub(
-                rf"^import {top}$", f"from {package} import {top}", source, flags=re.M
+                rf"^import {top}(?= as |$)", f"from {package} import {top}", source, flags=re.M
             )
     return modules
 
