@@ -140,6 +140,7 @@ def issue(ca, spec):
         *map(x509.DNSName, spec["dnsNames"]),
         *map(x509.UniformResourceIdentifier, spec["uris"]),
     ]
+    ca_key = serialization.load_pem_private_key(ca.key, None)
     purposes = [KEY_PURPOSES[usage] for usage in spec["usages"] if usage in KEY_PURPOSES]
     certificate = (
         x509.CertificateBuilder()
@@ -151,7 +152,10 @@ def issue(ca, spec):
         .not_valid_after(now + timedelta(days=1))
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-        .sign(serialization.load_pem_private_key(ca.key, None), hashes.SHA256())
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False
+        )
+        .sign(ca_key, hashes.SHA256())
     )
     pem = serialization.Encoding.PEM
     files = {

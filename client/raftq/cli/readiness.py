@@ -62,10 +62,10 @@ def http_connection(address: str, timeout: float, tls_ca: str | None) -> HTTPCon
     """Return an unopened connection to `host:port`, which uses TLS if a CA is given."""
     if tls_ca is None:
         return HTTPConnection(address, timeout=timeout)
-    import ssl
     from http.client import HTTPSConnection
 
     from raftq.common.paths import expand_home
+    from raftq.common.tls import client_context
 
-    context = ssl.create_default_context(cafile=None if tls_ca == "system" else expand_home(tls_ca))
+    context = client_context(None if tls_ca == "system" else expand_home(tls_ca))
     return HTTPSConnection(address, timeout=timeout, context=context)

@@ -4,11 +4,12 @@ import base64
 import http.client
 import json
 import os
-import ssl
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
+
+from raftq.common.tls import client_context
 
 _SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _TIMEOUT_SECONDS: Final = 10.0
@@ -36,9 +37,7 @@ class KubernetesApi:
     def __init__(self) -> None:
         self._host = os.environ["KUBERNETES_SERVICE_HOST"]
         self._port = int(os.environ["KUBERNETES_SERVICE_PORT"])
-        self._tls = ssl.create_default_context(cafile=_SERVICE_ACCOUNT / "ca.crt")
-        # By default, Python rejects CAs without key identifiers, which older clusters have.
-        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self._tls = client_context(_SERVICE_ACCOUNT / "ca.crt")
         self._token = (_SERVICE_ACCOUNT / "token").read_text().strip()
         self.namespace: Final = (_SERVICE_ACCOUNT / "namespace").read_text().strip()
 

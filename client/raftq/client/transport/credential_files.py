@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias, cast
 
 from raftq.client.transport.clock import monotonic
+from raftq.common.tls import client_context
 
 _log = logging.getLogger(__name__)
 READ_SECONDS_MAX = 1.0
@@ -132,7 +133,7 @@ class CaFile:
 
     def __init__(self, path: Path) -> None:
         self.path: Final = path
-        self._loaded = _LoadedCa(_version_of(path), ssl.create_default_context(cafile=path))
+        self._loaded = _LoadedCa(_version_of(path), client_context(path))
         self._logged_problem = ""
 
     @classmethod
@@ -176,7 +177,7 @@ class CaFile:
             return invalid
         try:
             # `cadata` would reject what `cafile` accepts, such as comments that are not ASCII.
-            loaded = _LoadedCa(version, ssl.create_default_context(cafile=self.path))
+            loaded = _LoadedCa(version, client_context(self.path))
         except ssl.SSLError:
             loaded = invalid
         except OSError as error:

@@ -238,7 +238,9 @@ def credentials(
 def _tls(tls_ca: "str | os.PathLike[str]") -> "tuple[ssl.SSLContext, CaFile | None]":
     try:
         if tls_ca == SYSTEM_CA:
-            return ssl.create_default_context(), None
+            from raftq.common.tls import client_context
+
+            return client_context(), None
         from raftq.client.transport.credential_files import CaFile
 
         file = CaFile.at(expand_home(tls_ca).absolute())

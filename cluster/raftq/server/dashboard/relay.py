@@ -14,6 +14,7 @@ import msgspec
 from tornado.httpclient import AsyncHTTPClient, HTTPClientError
 from tornado.httputil import HTTPInputError
 
+from raftq.common.tls import client_context
 from raftq.protocol.groups import GroupEntry
 
 _CONNECT_SECONDS_MAX: Final = 5.0
@@ -75,7 +76,7 @@ class Relay:
 
     def _tls_context(self) -> ssl.SSLContext | None:
         if self._tls is None and self._scheme == "https":
-            context = ssl.create_default_context()
+            context = client_context()
             if self._ca is not None:
                 context.load_verify_locations(self._ca)
             self._tls = context
