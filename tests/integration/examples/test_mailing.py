@@ -4,7 +4,6 @@ import json
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Generator
 from pathlib import Path
 
@@ -83,9 +82,9 @@ def test_the_tests_of_the_examples_pass_without_a_cluster(directory: Path) -> No
 
 
 def test_a_task_runs_without_a_cluster(directory: Path) -> None:
-    """This does not use `run`, because the App logs a warning and leaves its event loop open."""
+    """This does not use `run`, because the App logs a warning."""
     ended = subprocess.run(
-        [sys.executable, "without_cluster.py"],
+        [*STRICT_PYTHON, "without_cluster.py"],
         cwd=directory,
         env=ENVIRONMENT,
         capture_output=True,
@@ -93,6 +92,7 @@ def test_a_task_runs_without_a_cluster(directory: Path) -> None:
         timeout=90,
     )
     assert (ended.returncode, ended.stdout) == (0, "Hello to ada@example.org\n"), ended.stderr
+    assert problems(ended.stderr) == "without_cluster\n"
 
 
 def test_the_tests_of_the_django_site_pass_without_a_cluster(directory: Path) -> None:

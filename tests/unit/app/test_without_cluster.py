@@ -7,6 +7,7 @@ import sys
 import threading
 
 import pytest
+from tests.support.strict_python import STRICT_PYTHON, problems
 
 from raftq.app.testing.without_cluster import WithoutCluster
 from raftq.client import InvalidRequest
@@ -78,3 +79,33 @@ app.run_without_cluster()
 def test_exiting_while_tasks_run_prints_no_traceback() -> None:
     ended = subprocess.run([sys.executable, "-c", ENDS_SLOWLY], capture_output=True, text=True)
     assert ended.returncode == 0 and "Traceback" not in ended.stderr, ended.stderr
+
+
+ENDS_WITH_A_LOOP = """
+import asyncio, sys, threading, time
+from raftq import App
+app, started = App(), threading.Event()
+
+@app.task(name="use_loop")
+async def use_loop():
+    await asyncio.to_thread(int)
+
+@app.task(name="work")
+def work(seconds: float):
+    started.set()
+    time.sleep(seconds)
+
+app.run_without_cluster()
+use_loop.enqueue().result()
+for _ in range(int(sys.argv[1])):
+    work.enqueue(float(sys.argv[2]))
+if int(sys.argv[1]):
+    started.wait()
+"""
+
+
+@pytest.mark.parametrize(("tasks", "seconds"), [(0, 0), (20, 0.05), (1, 3_600)])
+def test_the_process_exits_cleanly_with_or_without_unfinished_tasks(tasks, seconds) -> None:
+    command = [*STRICT_PYTHON, "-c", ENDS_WITH_A_LOOP, str(tasks), str(seconds)]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=90)
+    assert (ended.returncode, problems(ended.stderr)) == (0, "without_cluster\n")

@@ -16,6 +16,8 @@ from raftq.protocol.errors import InvalidRequest
 
 _log = logging.getLogger(__name__)
 _POLL_SECONDS: Final = 0.02
+_EXIT_SECONDS: Final = 1.0
+"""How long the exit of the process waits for the running task."""
 
 
 class WithoutCluster(Testing):
@@ -32,10 +34,16 @@ class WithoutCluster(Testing):
         if isinstance(self._app._access, MemoryAccess) and self._app._access.has_worker:
             raise InvalidRequest("this App runs without a cluster already; call this only once")
         self._activate()
-        atexit.register(self._stopped.set)  # This runs before the clients are closed.
-        threading.Thread(target=self._work, name="raftq-without-cluster", daemon=True).start()
+        thread = threading.Thread(target=self._work, name="raftq-without-cluster", daemon=True)
+        thread.start()
+        atexit.register(self._stop, thread)  # This runs before the clients are closed.
         advice = "tasks run in this process, one after the other, and are lost when it exits"
         _log.warning("without_cluster", extra={"advice": advice})
+
+    def _stop(self, thread: threading.Thread) -> None:
+        """Stop the background thread, and give it time to close its event loop."""
+        self._stopped.set()
+        thread.join(_EXIT_SECONDS)
 
     def _work(self) -> None:
         seen = time.monotonic()
@@ -47,6 +55,9 @@ class WithoutCluster(Testing):
             except Exception:
                 if not self._stopped.is_set():
                     _log.exception("without_cluster_failed")
+        if self._runner is not None:
+            self._runner.close()
+            self._runner = None
 
     def _run_due_tasks(self, passed_ms: int) -> None:
         """Advance the clock and run the tasks that are ready."""
@@ -54,5 +65,5 @@ class WithoutCluster(Testing):
             self._schedules = len(self._app.schedules)
             self._app.sync_schedules()
         self._cluster.advance(passed_ms)
-        while self.run_one() is not None:
+        while not self._stopped.is_set() and self.run_one() is not None:
             pass
