@@ -96,7 +96,9 @@ def test_an_impossible_execution_is_rejected(function: Callable[..., Any], execu
     [
         ({"priority": 10}, "priority is 10"),
         ({"priority": True}, "priority is True"),
-        ({"attempts_max": -1}, "max_attempts is -1"),
+        ({"attempts_max": -1}, "max_attempts is -1: it must be more than 0"),
+        ({"max_attempts": 1_001}, "max_attempts is 1001; it must be a whole number, 1 to 1000"),
+        ({"max_crashes": -1}, "max_crashes is -1: it must be more than 0"),
         ({"attempts_max": 0}, "max_attempts is 0: it must be more than 0"),
         ({"crashes_max": 0}, "max_crashes is 0"),
         ({"expires": "0s"}, "expires is '0s'"),

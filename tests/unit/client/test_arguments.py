@@ -88,6 +88,8 @@ def test_every_option_of_a_task_has_a_keyword() -> None:
         ("expires", 0, "expires is 0: it must be more than 0"),
         ("attempts_max", 0, "attempts_max is 0: it must be more than 0"),
         ("crashes_max", 0, "crashes_max is 0"),
+        ("max_attempts", -1, "max_attempts is -1: it must be more than 0"),
+        ("max_crashes", -1, "max_crashes is -1: it must be more than 0"),
         ("result_ttl", "0s", "result_ttl is '0s'"),
         ("unique_for", 0, "unique_for is 0"),
         ("confirm_within", 0, "confirm_within is 0"),

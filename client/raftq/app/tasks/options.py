@@ -254,7 +254,8 @@ class Policy:
     def check(self) -> None:
         checked_name("queue", self.queue)
         check_range("priority", self.priority, 0, limits.PRIORITY_MAX)
-        check_range("max_attempts", self.attempts_max, 0, limits.ATTEMPTS_MAX_LIMIT)
+        if self.attempts_max != 0:  # 0 stands for an omitted option.
+            check_range("max_attempts", self.attempts_max, 1, limits.ATTEMPTS_MAX_LIMIT)
         check_time("delay", self.delay_ms)
         check_time("timeout", self.timeout_ms or 0)
         if self.check_queue is not None:

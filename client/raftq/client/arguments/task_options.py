@@ -118,8 +118,8 @@ def given_options(keywords: Mapping[str, Any], keeps_none: Container[str] = ()) 
 
 
 def above_zero(value: int) -> int:
-    """Return a number, or raise ValueError for 0, which on the wire means "not specified"."""
-    if value == 0:
+    """Return a number, or raise ValueError for 0 or less. On the wire, 0 means "not specified"."""
+    if value == 0 or (type(value) is int and value < 0):  # Other types are rejected later.
         raise ValueError("it must be more than 0; omit it to use the default")
     return value
 
