@@ -1,7 +1,7 @@
 """Arguments and results are encoded, and decoded according to their annotations."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import InitVar, dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, StrEnum
@@ -208,6 +208,41 @@ def test_an_unsupported_type_is_rejected_with_advice() -> None:
     loop.append(loop)
     with pytest.raises(InvalidArguments, match="contains itself"):
         declared(function).payload((loop,), {}, {})
+
+
+@dataclass
+class Scaled:
+    cents: int
+    factor: InitVar[int] = 1
+
+    def __post_init__(self, factor: int) -> None:
+        self.cents *= factor
+
+
+@dataclass
+class Basket:
+    price: Scaled
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "words"),
+    [
+        (Scaled, Scaled(1, 2), "Scaled requires the InitVar 'factor'.*ordinary field"),
+        (list[Scaled], [Scaled(1)], "Scaled requires the InitVar 'factor'"),
+        (Basket, Basket(Scaled(1)), "Scaled requires the InitVar 'factor'"),
+        (Scaled | Basket, Scaled(1), "Scaled requires the InitVar 'factor'"),
+        (Scaled | None, "cheap", "is str, not "),
+        (int, Scaled(1), "is Scaled, not int"),
+    ],
+)
+def test_an_error_names_an_init_var_only_if_it_is_the_cause(
+    annotation: Any, value: object, words: str
+) -> None:
+    def function(price: Any) -> None: ...
+
+    function.__annotations__["price"] = annotation
+    with pytest.raises(InvalidArguments, match=words):
+        round_trip(declared(function), value)
 
 
 def test_a_mismatched_pydantic_model_is_rejected() -> None:

@@ -28,6 +28,7 @@ from raftq.app.serialization.annotations import is_untyped, shown, signature_of
 from raftq.app.serialization.round_trip import Damage
 from raftq.app.serialization.secrets import is_secret
 from raftq.app.serialization.serializer import MsgpackSerializer, Serializer
+from raftq.app.serialization.slots import class_of
 from raftq.app.serialization.type_hints import decode_kept
 from raftq.app.serialization.typed_values import TypedValues, value_type, with_class_tags
 from raftq.app.serialization.value_channels import RESULT, described
@@ -333,6 +334,8 @@ class Arguments:
         if not found or not (changes := [*found]):
             return stored
         if changes[0].damage is Damage.UNREADABLE:
+            if problem := _init_var_problem(parameter, changes[0].read):
+                raise self._invalid(name, f"({_type_name(value)}) cannot be sent: {problem}")
             expected = parameter.expected(changes[0].read)
             raise self._invalid(name, f"is {_type_name(value)}, not {expected}")
         if parameter.is_secret:
@@ -423,6 +426,23 @@ class Arguments:
                 f"{error}"
             ) from None
         return Parameter(name, annotation, typed, is_secret(annotation))
+
+
+def _init_var_problem(parameter: Parameter, error: object) -> str | None:
+    """Explain a decoder's error if it comes from calling `__post_init__` without its InitVars."""
+    for slot in parameter.typed.slot.reachable:
+        for kind in map(class_of, slot.records):
+            hook = getattr(kind, "__post_init__", None)
+            # The reader of unions keeps only the text of Python's TypeError.
+            if not inspect.isfunction(hook) or f"{hook.__qualname__}() missing" not in str(error):
+                continue
+            if init_vars := list(signature_of(hook).parameters)[1:]:
+                return (
+                    f"the __post_init__ of {kind.__name__} requires the InitVar {init_vars[0]!r}, "
+                    "which is not stored, so a worker cannot rebuild the object; make it an "
+                    "ordinary field, or use it in a function that creates the object"
+                )
+    return None
 
 
 def _type_name(value: object) -> str:
