@@ -284,8 +284,10 @@ class Declarations:
 
         The function's code outside of steps must do the same in every run. A replay that skips a
         recorded step, passes it other arguments or spawns other children raises `InvalidStep`
-        before any new step runs. If the task goes on after a step has failed, and then lets the
-        exception escape, it is dead instead of running that step again.
+        before any new step runs. Only scalar arguments are compared, such as strings, numbers and
+        dates, and none if the step is called inside an `except` block. If the task continues after
+        a step has failed, and then lets the exception escape, it is dead instead of running that
+        step again.
 
         Example:
             >>> @app.durable(queue="orders")

@@ -190,7 +190,7 @@ class InvalidStep(InvalidRequest):
 
 @never_retried
 class WaitTimeout(RaftqError, TimeoutError):
-    """`wait_signal` or `join` reached its timeout.
+    """`wait_signal`, `join` or `first` reached its timeout.
 
     The timeout is recorded as a step, so every replay raises it too. If the task does not catch it,
     the task is dead immediately, and retrying the dead task starts the wait again.

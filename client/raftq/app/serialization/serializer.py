@@ -71,16 +71,18 @@ class MsgpackSerializer:
     """The default serializer: MessagePack, decoded according to type annotations.
 
     It supports None, bool, int, float, str, bytes, list, tuple, set, dict, datetime, date, time,
-    timedelta, UUID, Decimal, enums, dataclasses, TypedDicts, NamedTuples, msgspec structs and
-    pydantic models. With an annotation it also supports unions of these classes, `pathlib` paths,
-    `ipaddress` types, Fraction, complex, ZoneInfo, deque, Counter, OrderedDict, defaultdict and
-    ChainMap. A numpy scalar is stored as the equal built-in value, and an array as a list. A
-    subclass of date or datetime is stored as the equal date or datetime.
+    timedelta, UUID, Decimal, enums, dataclasses, attrs classes, TypedDicts, NamedTuples, msgspec
+    structs and pydantic models. With an annotation it also supports unions of these classes,
+    `pathlib` paths, `ipaddress` types, Fraction, complex, ZoneInfo, deque, Counter, OrderedDict,
+    defaultdict and ChainMap. A numpy scalar is stored as the equal built-in value, and an array as
+    a list. A subclass of date or datetime is stored as the equal date or datetime.
 
     `enqueue` rejects an argument that would lose data: a pydantic `SecretStr`, an excluded field
-    that is not at its default, a field that only a subclass has, or a value that a validator would
-    change again. A result that would change is stored, and the worker logs `result_changes`.
-    See `strict_values` of `App`.
+    that is not at its default, a field that only a subclass has, or a value that a pydantic field
+    validator would change again. It only warns if the class has a `__post_init__`,
+    `__attrs_post_init__`, `model_post_init` or model validator that may have changed the value. A
+    result that would change is stored, and the worker logs `result_changes`. See `strict_values`
+    of `App`.
 
     Args:
         encode_hook: Converts a value of a custom type to a supported one. It raises

@@ -12,8 +12,9 @@ from raftq.app.durable.run.state import RunState
 from raftq.app.errors import Suspended
 
 _TIMEOUT_ADVICE: Final = (
-    "this step ended after asyncio.wait had timed out, and the task called no operation in "
-    "between, so the step is in time in a replay; if that matters, wait inside one step"
+    "this step finished after asyncio.wait had timed out, and nothing recorded that order; in a "
+    "replay the step returns immediately, so it can meet the deadline that it missed; if that "
+    "matters, make the requests and apply the deadline inside one step"
 )
 
 
