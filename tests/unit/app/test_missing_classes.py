@@ -94,6 +94,16 @@ def rollout(monkeypatch):
         yield rollout
 
 
+def test_a_worker_logs_a_missing_class_and_a_check_only_returns_it(rollout, caplog):
+    raised, name, read = next(iter(PARTS.values()))
+    rollout.start(raised, read)
+    with rollout.without(name):
+        assert [finding.kind for finding in rollout.app.replay(rollout.job)] == ["needs_code"]
+        assert "newer_code_needed" not in caplog.messages
+        rollout.run_after(61)
+    assert "newer_code_needed" in caplog.messages
+
+
 @pytest.mark.parametrize("part", PARTS)
 def test_task_waits_for_the_class_of_any_part_and_uses_no_attempt(rollout, part):
     raised, name, read = PARTS[part]

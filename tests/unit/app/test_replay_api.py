@@ -125,6 +125,11 @@ def test_a_rollback_needs_the_newer_code_until_the_task_is_released(asleep):
     assert kinds(release(original), job) == ["skips"]
 
 
+def test_code_that_a_task_needs_is_returned_and_not_logged(asleep, caplog):
+    assert kinds(release(original), asleep(inserted, 2)) == ["needs_code"]
+    assert caplog.messages == []
+
+
 def test_a_patch_whose_other_branch_a_worker_would_try_is_replayed_again(asleep):
     job = asleep(inserted)
     assert kinds(release(patched), job) == []

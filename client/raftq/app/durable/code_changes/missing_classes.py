@@ -136,6 +136,8 @@ class MissingClasses:
         self._state.stop_unless_stopped(Stop(f"the task needs the {needed_class}", backoff))
 
     def _warn_class_is_needed(self, needed_class: str) -> None:
+        if self._attempt.is_deployment_check:
+            return  # The check returns this as a finding.
         text = str(self._state.fatal_error or self._state.divergence)
         self._attempt.warn("newer_code_needed", needs=needed_class, error=text, advice=CLASS_ADVICE)
 

@@ -210,6 +210,8 @@ class NewerCode:
         self._state.stop_unless_stopped(Stop(f"the task needs {needed_code}", wait))
 
     def _warn_code_is_needed(self, needed_code: str, cause: BaseException) -> None:
+        if self._attempt.is_deployment_check:
+            return  # The check returns this as a finding.
         text = self._attempt.secrets.text(f"{type(cause).__qualname__}: {cause}")
         self._attempt.warn("newer_code_needed", needs=needed_code, error=text, advice=_NEWER_ADVICE)
 
