@@ -6,6 +6,7 @@ import { localTime, number, timestamp } from "./format.js";
 
 const HEIGHT = 150;
 const FONT = "12px system-ui, sans-serif";
+const HALF_TIME_LABEL = 30; // A label is centered on its tick, which may be at the very end.
 const DAY_SECONDS = 86400;
 const WHOLE_STEPS = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9].flatMap((n) =>
   [1, 2, 5].map((x) => x * 10 ** n),
@@ -52,7 +53,7 @@ function options({ lines, format, steps, isBars, top }, onHover) {
   return {
     width: 300,
     height: HEIGHT,
-    padding: [8, 22, 0, 0],
+    padding: [8, HALF_TIME_LABEL, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false }, ...(isBars && { points: { show: false } }) },
     scales: { y: { range: (_plot, _min, max) => [0, top ?? Math.max(1.1 * max, 1)] } },
@@ -76,8 +77,9 @@ function options({ lines, format, steps, isBars, top }, onHover) {
 
 // `at` has the times in seconds. A line is `{ label, tone, values, overall }`, where null is a gap.
 // Without a pointer, the legend shows `overall` with the `caption`, or else the latest values.
+// `step` is the period that one value covers, such as "minute", if the legend should name it.
 export function Chart(props) {
-  const { title, at, lines, caption, format = number } = props;
+  const { title, at, lines, caption, step, format = number } = props;
   const [hovered, setHovered] = useState(null);
   const box = useRef();
   const plot = useRef();
@@ -99,6 +101,7 @@ export function Chart(props) {
   useLayoutEffect(() => plot.current.setData(data), [at]);
   const shown = hovered ?? lines[0].values.findLastIndex((each) => each != null);
   const isOverall = hovered == null && caption;
+  const period = isOverall ? caption : step && `${hovered == null ? "Latest" : "This"} ${step}`;
   const entry = ({ label, tone, values, overall }) => {
     const value = isOverall ? overall : values[shown];
     return html`<span class="key ${tone}"
@@ -108,9 +111,11 @@ export function Chart(props) {
   return html`<figure class="card" aria-label=${title}>
     <figcaption class="row">
       <b>${title}</b
-      ><small class="dim">${isOverall ? caption : at[shown] && timestamp(at[shown] * 1000)}</small>
+      ><small class="dim">${!isOverall && at[shown] && timestamp(at[shown] * 1000)}</small>
     </figcaption>
     <div class="plot" ref=${box}></div>
-    <div class="row legend">${lines.map(entry)}</div>
+    <div class="row legend">
+      ${period && html`<span class="dim">${period}:</span>`}${lines.map(entry)}
+    </div>
   </figure>`;
 }

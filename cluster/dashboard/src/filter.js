@@ -144,8 +144,9 @@ export function Filter({ query, queues }) {
     ${query.limit_key && html`<${Field} label="Limit key" name="limit_key" value=${query.limit_key} size="10" />`}
     ${choice("Time", "last", { "": "any", ...periods, range: "range…" })}
     ${chosen.last === "range" && [time("From", "from"), time("Until", "until")]}
-    ${choice("Sort by", "sort", ORDERS)}
     ${query.error && html`<label class="grow">Error group<input name="error" defaultValue=${query.error} /></label>`}
-    <button class="main">Search</button>
+    <div class="row submit">
+      ${choice("Sort by", "sort", ORDERS)}<button class="main">Search</button>
+    </div>
   </form>`;
 }

@@ -22,6 +22,7 @@ export const nameOf = (name) => name ?? "(unnamed)";
 export const localTime = (ms) => new Date(ms).toLocaleString("sv");
 export const timestamp = (ms) => `${localTime(ms)}\u00a0${zone(ms)}`;
 export const ago = (ms, now) => (now - ms < 1000 ? "just now" : `${span(now - ms)} ago`);
+export const upcoming = (ms, now) => `${timestamp(ms)} (in ${span(ms - now)})`;
 export const rate = (limit) =>
   limit ? `${limit.count} per ${span(limit.per_ms ?? 1000)}` : "unlimited";
 export const nonEmpty = (fields) =>

@@ -42,9 +42,10 @@ export function QueueLimits({ queue, found: { value, error }, now }) {
     ${named.length > 0 && html`<div class="dim">for ${named.flatMap((each) => [", ", each]).slice(1)}${more}</div>`}`;
   }
   const reserved = (each) => (each.reserved_until_ms ? ", 1 reserved" : "");
-  const use = [
-    ["Leased", (each) => leasedOf(each.leased, each.limit) + reserved(each), "labelled"],
-    ["Rate", (each) => each.limit.rate && rate(each.limit.rate), "labelled"],
+  const leased = [
+    "Leased",
+    (each) => leasedOf(each.leased, each.limit) + reserved(each),
+    "labelled",
   ];
   const parked = ["Parked", (each) => number(each.parked), "number labelled"];
   const oldest = ({ oldest_parked_at_ms: at }) => at && span(now - at);
@@ -55,7 +56,8 @@ export function QueueLimits({ queue, found: { value, error }, now }) {
   return html`<${Problem} error=${error} />
     ${section("Limit keys", limits, [
       ["Key", limitKey, "text"],
-      ...use,
+      leased,
+      ["Rate", (each) => rate(each.limit.rate), "labelled"],
       ["Per fair key", (each) => perFairKey(each.per_fair_key), "labelled"],
       parked,
       ["Oldest", oldest, "number labelled"],
@@ -68,7 +70,9 @@ export function QueueLimits({ queue, found: { value, error }, now }) {
         (each) => each.fair_key ?? html`<span class="dim">all together</span>`,
         "labelled anywhere",
       ],
-      ...use,
+      leased,
+      // An override without a rate is not unlimited, because the declared rate still applies.
+      ["Rate", (each) => each.limit.rate && rate(each.limit.rate), "labelled"],
       parked,
     ])}
     ${section("Largest backlogs", backlogs, [

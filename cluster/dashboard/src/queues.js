@@ -95,13 +95,24 @@ const limitOf = ({ concurrency, count, seconds, burst }) => ({
   rate: count ? { count: +count, per_ms: Math.round(seconds * 1000), burst: +burst } : null,
 });
 
+// Only a declaration binds tasks to a key, or sets its limit per fair key.
+const isDeclared = ({ tasks, per_fair_key }) =>
+  tasks?.length > 0 || perFairKey(per_fair_key) !== "";
+const DeclaredWarning = () =>
+  html`<p class="finding warning" role="note">
+    <span
+      >Your code declares this limit, so the next worker that starts restores the declared values.
+      For a change that lasts, edit the code or run <code>raftq limit override</code>.</span
+    >
+  </p>`;
+
 function Limits() {
   const found = useRead(() => getAll("v1/limits", "limits", "after_key"));
-  const edit = (label, { key, limit }) =>
+  const edit = (label, status) =>
     html`<${Action}
       needs="set_limit"
       label=${label}
-      ask=${() => html`<${Field} label="Key" name="key" required value=${key} />${limitFields(limit)}`}
+      ask=${() => html`${isDeclared(status) && html`<${DeclaredWarning} />`}<${Field} label="Key" name="key" required value=${status.key} />${limitFields(status.limit)}`}
       act=${(fields) => call("PUT", `v1/limits/${encodeURIComponent(fields.key)}`, limitOf(fields))}
     />`;
   const columns = [
@@ -109,7 +120,7 @@ function Limits() {
     ["Concurrency", (each) => `${each.leased} of ${each.limit.concurrency ?? "unlimited"}`],
     ["Rate", (each) => rate(each.limit.rate)],
     ["Per fair key", (each) => perFairKey(each.per_fair_key), "wide"],
-    ["Blocked", (each) => number(each.parked), "number wide"],
+    ["Parked", (each) => number(each.parked), "number wide"],
     ["Actions", (each) => edit("Edit", each), "number"],
   ];
   return html`<div class="row head">

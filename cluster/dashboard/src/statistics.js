@@ -25,7 +25,8 @@ function StatisticsCharts({ found, period }) {
   const [runs, failures] = ["runs", "failures"].map((field) =>
     sum(steps.map((each) => each[field])),
   );
-  const caption = `last ${period}`;
+  const caption = `Last ${period}`;
+  const step = found.step_ms > 60e3 ? "hour" : "minute";
   const line = (label, tone, value, overall) => ({
     label,
     tone,
@@ -41,13 +42,15 @@ function StatisticsCharts({ found, period }) {
       format=${span}
       steps=${STEPS.duration}
       caption=${only && caption}
+      step=${step}
       lines=${Object.entries(PERCENTILES).map(([p, tone]) => line(p, tone, (each) => each[field]?.[p] ?? null, only?.[field]?.[p]))}
     />`;
   return html`<div class="charts pairs">
     <${Chart}
-      title="Attempts per ${found.step_ms > 60e3 ? "hour" : "minute"}"
+      title="Attempts per ${step}"
       at=${at}
-      caption=${caption}
+      caption="Total of the last ${period}"
+      step=${step}
       isBars
       steps=${STEPS.whole}
       lines=${[line("all", "link", (each) => each.runs, runs), line("failed", "bad", (each) => each.failures, failures)]}
@@ -56,6 +59,7 @@ function StatisticsCharts({ found, period }) {
       title="Failure ratio"
       at=${at}
       caption=${caption}
+      step=${step}
       format=${percent}
       top=${1}
       isBars

@@ -1,6 +1,6 @@
 // The parts of a task's view that show the values of steps, unread signals and what it waits for.
 import { Hidden, html, Table, TaskLink } from "./components.js";
-import { number, pluralize, span, timestamp } from "./format.js";
+import { number, pluralize, timestamp, upcoming } from "./format.js";
 import { neededCode } from "./waiting.js";
 
 export const NIL_BASE64 = "wA=="; // None in MessagePack. Any other null could not be decoded.
@@ -46,7 +46,7 @@ export function waitDetails({ steps, children }, now) {
   return {
     Status: `suspended in the step ${steps.wait.name}`,
     "Waits for": awaited(steps, children ?? []),
-    Until: until ? `${timestamp(until)} (in ${span(until - now)})` : "no timeout",
+    Until: until ? upcoming(until, now) : "no timeout",
   };
 }
 
@@ -54,8 +54,7 @@ export function waitDetails({ steps, children }, now) {
 export function lifecycleDetails(steps, hasEnded, now) {
   if (!steps) return {};
   const { rounds, is_cancel_requested, cancel_by_ms: by, is_closed } = steps;
-  const grace =
-    by && !hasEnded ? `; the grace period ends ${timestamp(by)} (in ${span(by - now)})` : "";
+  const grace = by && !hasEnded ? `; the grace period ends ${upcoming(by, now)}` : "";
   return {
     Cancellation: is_cancel_requested && html`<span class="failed">requested${grace}</span>`,
     Round: rounds > 0 && `${number(rounds + 1)}, after ${pluralize(rounds, "call")} of run.again`,

@@ -94,7 +94,9 @@ function Axis({ axis, ticks }) {
   </div>`;
 }
 
-function Totals({ totals }) {
+function Totals({ totals, phases }) {
+  // One kind can have several styles: the time of a failed attempt also counts as running.
+  const looksOf = (kind) => [...new Set(phases.filter((phase) => phase.kind === kind).map(lookOf))];
   const whole = sum(Object.values(totals));
   return html`<ul class="totals" aria-label="Time by activity">
     ${Object.entries(totals)
@@ -102,7 +104,8 @@ function Totals({ totals }) {
       .map(
         ([kind, ms]) =>
           html`<li>
-            <i class="bar ${lookOf({ kind, outcome: "" })}" />${labelOf(kind)} <b>${span(ms)}</b>
+            ${looksOf(kind).map((look) => html`<i class="bar ${look}" />`)}${labelOf(kind)}
+            <b>${span(ms)}</b>
             <span class="dim">${percent(ms / whole)}</span>
           </li>`,
       )}
@@ -262,7 +265,7 @@ export function Timeline({ record }) {
   ];
   return html`<h2>Timeline</h2>
     <section class="card gantt ${axis.length ? "" : "barless"}" aria-label="Timeline">
-      <${Totals} totals=${timeline.totals_ms} />
+      <${Totals} totals=${timeline.totals_ms} phases=${phases} />
       <table style=${{ "--lines": backgroundOf(axis, ticks) || "none" }}>
         <thead>
           <tr>

@@ -12,7 +12,7 @@ import {
   tone,
   withCode,
 } from "./components.js";
-import { link, whyHidden } from "./format.js";
+import { link, upcoming, whyHidden } from "./format.js";
 import { groupName, hasGroups, readTask } from "./groups.js";
 import { Actions } from "./task-actions.js";
 import { Feed } from "./task-feed.js";
@@ -20,7 +20,7 @@ import { Relatives } from "./task-relatives.js";
 import { Stack } from "./task-stack.js";
 import { lifecycleDetails, NIL_BASE64, UnreadSignals, waitDetails } from "./task-steps.js";
 import { Timeline } from "./task-timeline.js";
-import { shownState } from "./waiting.js";
+import { shownState, suspendedAttempts } from "./waiting.js";
 
 const SECTIONS = [Summary, Stack, Timeline, UnreadSignals, Feed, Relatives];
 const ENCODED_CALL = /^[^(]*\(<((?:encrypted|offloaded|encoded)[a-z ]*)>\)$/;
@@ -61,13 +61,16 @@ function attemptsOf({ task, status, attempts, isFinished }) {
   const failures = Math.max(count("failed"), status?.failures ?? 0);
   const crashes = Math.max(count("crashed"), status?.crashes ?? 0);
   const kinds = crashes > 0 ? ` (${failures} failed, ${crashes} crashed)` : "";
-  if (!status || isFinished) return `${Math.max(attempts.length, task.attempts)}${kinds}`;
+  const suspended = suspendedAttempts(task);
+  if (!status || isFinished)
+    return `${Math.max(attempts.length, task.attempts) + suspended}${kinds}`;
+  const current = status.attempts + suspended;
   const counted =
     status.crashes > 0
-      ? `${status.attempts} (${status.failures} failed of ${status.attempts_max}, ${status.crashes} crashed)`
-      : `${status.attempts} of ${status.attempts_max}`;
+      ? `${current} (${status.failures} failed of ${status.attempts_max}, ${status.crashes} crashed)`
+      : `${current} of ${status.attempts_max}`;
   if (attempts.length <= status.attempts) return counted;
-  return `${attempts.length} in all${kinds}, ${counted} since the last step or manual retry`;
+  return `${attempts.length + suspended} in all${kinds}, ${counted} since the last step or manual retry`;
 }
 
 function Summary({ record, readAt }) {
@@ -80,6 +83,7 @@ function Summary({ record, readAt }) {
   const reasons = why?.reasons.filter(
     (each) => !["diverged", "cancel_requested"].includes(each.rule),
   );
+  const dueAt = reasons?.find((each) => each.rule === "not_before")?.facts.not_before_at_ms;
   const details = {
     Call: call && html`<code>${call}</code>`,
     Arguments: encoding && html`<${Hidden} why=${whyHidden(encoding)} />`,
@@ -89,6 +93,7 @@ function Summary({ record, readAt }) {
       (text) => html`<div class="lost-data">${withCode(text)}</div>`,
     ),
     Status: reasons?.length > 0 && withCode(reasons.map((each) => each.text).join("; ")),
+    "Not before": dueAt && upcoming(dueAt, readAt),
     ...waitDetails(record, readAt),
     ...lifecycleDetails(record.steps, task.finished_at_ms, readAt),
     Version: code && [...code.versions, ...(code.is_encrypted ? ["encrypted"] : [])].join(", "),

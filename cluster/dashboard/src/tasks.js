@@ -8,15 +8,14 @@ import { firstLine, pluralize, span, timestamp } from "./format.js";
 import { groupsWith } from "./groups.js";
 import { mergedPage } from "./merged-pages.js";
 import { usePages } from "./pages.js";
-import { shownState, Wait } from "./waiting.js";
+import { shownState, suspendedAttempts, Wait } from "./waiting.js";
 
 const ACTIONS = { redrive: "Retry", discard: "Discard", cancel: "Cancel tasks" };
 const FINISHED = ["done", "failed", "cancelled", "expired"];
 const NOT_SEARCHED = "What an App's codecs have encrypted or offloaded is not searched.";
 const EXPORT_ROWS = 1000;
 const IDS_MAX = 1000;
-// The API omits the attempt that a waiting task has suspended.
-const attemptsOf = (task) => task.attempts + (task.wait ? 1 : 0);
+const attemptsOf = (task) => task.attempts + suspendedAttempts(task);
 const ORDERS = {
   newest: (task) => -task.enqueued_at_ms,
   oldest: (task) => task.enqueued_at_ms,

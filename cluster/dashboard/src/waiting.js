@@ -3,6 +3,8 @@ import { link, pluralize, span, timestamp } from "./format.js";
 import { html } from "./html.js";
 
 export const shownState = (task) => (task.wait ? "waiting" : task.state);
+// The counts of the API omit the attempt that a waiting task has suspended.
+export const suspendedAttempts = (task) => (task.wait ? 1 : 0);
 
 // Return the newer code that a wait is for, such as "version 2", if there is any.
 export const neededCode = (wait) =>

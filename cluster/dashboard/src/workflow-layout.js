@@ -64,6 +64,12 @@ function fold(tasks) {
   return bands.flatMap((band) => (band.length > 1 ? [band.flat(2)] : band[0]));
 }
 
+// Keep boxes with the same parents in their order. Left to itself, dagre reverses them.
+function siblingOrder(graph) {
+  const families = groupBy(graph.nodes(), (box) => graph.predecessors(box).toSorted().join());
+  return families.flatMap((boxes) => boxes.slice(1).map((right, n) => ({ left: boxes[n], right })));
+}
+
 function curve([first, ...rest]) {
   const bend = (to, n) => {
     const from = rest[n - 1] ?? first;
@@ -85,7 +91,7 @@ export function layOut(tasks) {
       const [from, to] = [boxOf.get(parent), boxOf.get(sequence)];
       if (from !== to && !graph.hasEdge(from, to)) graph.setEdge(from, to, {});
     }
-  layout(graph);
+  layout(graph, { constraints: siblingOrder(graph) });
   const edges = graph.edges().map((edge) => {
     const [from, to] = [graph.node(edge.v), graph.node(edge.w)];
     // An edge that skips levels passes their boxes at the points that dagre has reserved.
