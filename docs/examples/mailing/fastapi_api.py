@@ -1,11 +1,12 @@
 """A FastAPI service. Run `uvicorn fastapi_api:api` and `raftq worker mailing:app`."""
 
+import json
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from uuid import UUID
 
 from fastapi import FastAPI, HTTPException, Request
-from fastapi.responses import JSONResponse
+from fastapi.responses import JSONResponse, StreamingResponse
 from mailing import app, send_mail
 from pydantic import BaseModel
 
@@ -53,6 +54,26 @@ async def get_mail(id: UUID) -> MailState:
         raise HTTPException(404, "unknown mail, or its result has expired") from None
     is_done = status.state is TaskState.DONE
     return MailState(state=status.state, result=await job.aresult() if is_done else None)
+
+
+@api.get("/mails/{id}/events")
+async def stream_mail(id: UUID) -> StreamingResponse:
+    """Stream the task's feed as server-sent events, and then its final state."""
+    job = send_mail.job(id)
+    try:
+        await job.astatus()
+    except UnknownTask:
+        raise HTTPException(404, "unknown mail, or its result has expired") from None
+
+    async def events() -> AsyncGenerator[str]:
+        async with aclosing(job.afeed()) as feed:
+            async for item in feed:
+                if item.kind == "item":
+                    yield f"event: {item.name}\ndata: {json.dumps(item.value)}\n\n"
+        status = await job.astatus()
+        yield f"event: end\ndata: {json.dumps(status.state)}\n\n"
+
+    return StreamingResponse(events(), media_type="text/event-stream")
 
 
 @api.exception_handler(Conflict)

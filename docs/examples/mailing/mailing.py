@@ -9,6 +9,7 @@ app = App()  # Connects to RAFTQ_ADDRESSES, or else to `raftq dev`.
 async def send_mail(address: str, subject: str) -> str:
     """Pretend to send a mail."""
     current().logger.info("sending")
+    await current().aemit("status", "sending")
     return f"{subject} to {address}"
 
 

@@ -21,6 +21,16 @@ def test_a_mail_is_sent_and_its_result_is_returned(raftq_app: Testing) -> None:
         assert client.get(path).json() == {"state": "done", "result": "Hello to a@example.org"}
 
 
+def test_the_feed_is_streamed_with_the_final_state(raftq_app: Testing) -> None:
+    path = f"/mails/{uuid4()}"
+    with TestClient(api) as client:
+        client.put(path, json=MAIL)
+        raftq_app.run_pending()
+        response = client.get(f"{path}/events")
+    assert response.headers["Content-Type"].startswith("text/event-stream")
+    assert response.text == 'event: status\ndata: "sending"\n\nevent: end\ndata: "done"\n\n'
+
+
 def test_a_retried_request_is_deduplicated(raftq_app: Testing) -> None:
     path = f"/mails/{uuid4()}"
     with TestClient(api) as client:
@@ -33,6 +43,7 @@ def test_a_retried_request_is_deduplicated(raftq_app: Testing) -> None:
 def test_an_unknown_mail_returns_404(raftq_app: Testing) -> None:
     with TestClient(api) as client:
         assert client.get(f"/mails/{uuid4()}").status_code == 404
+        assert client.get(f"/mails/{uuid4()}/events").status_code == 404
 
 
 def test_an_unavailable_cluster_returns_503(

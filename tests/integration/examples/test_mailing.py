@@ -78,7 +78,7 @@ def test_the_tests_of_the_examples_pass_without_a_cluster(directory: Path) -> No
     running = start_pytest(directory, "-W", "error", "-q", is_fresh=True)
     stdout, _ = running.communicate(timeout=90)
     assert running.returncode == 0, stdout
-    assert "8 passed" in stdout
+    assert "9 passed" in stdout
 
 
 def test_a_task_runs_without_a_cluster(directory: Path) -> None:

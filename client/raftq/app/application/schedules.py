@@ -183,12 +183,17 @@ class SavedSchedule:
         stored, next_ms = status.schedule, status.next_at_ms
         self._app: Final = app
         self.name: Final = status.name
+        """The name of the schedule in the cluster."""
         self.cron: Final = stored.cron
+        """The cron expression, or None if the schedule has an interval."""
         self.every: Final = timedelta(milliseconds=stored.every_ms) if stored.every_ms else None
+        """The interval, or None if the schedule has a cron expression."""
         self.timezone: Final = stored.timezone
+        """The IANA time zone in which `cron` is evaluated."""
         self.paused: Final = stored.paused
+        """Whether the schedule is paused."""
         self.next_at: Final = datetime.fromtimestamp(next_ms / 1_000, UTC) if next_ms else None
-        """The next tick, or None while the schedule is paused."""
+        """The next tick in UTC, without jitter, or None while the schedule is paused."""
         self._stored: Final = stored
         self.status: Final = structs.replace(status, schedule=without_opt_out(stored))
         """The remaining options and the counts of ticks, as `Client.schedule` returns them."""
