@@ -196,10 +196,11 @@ class _Life:
         if status.state in (TaskState.DONE, TaskState.LEASED):  # A later run has no record.
             return [Bar("unknown", "", from_ms, end_ms)]
         due_at_ms, ready_at_ms = status.not_before_at_ms, self._ready_at_ms
+        is_cancelled_by_ancestor = status.cause is not None and not self._runs
         # A wait that has not ended lasts until the end of the timeline.
         if status.state is TaskState.SCHEDULED:
             due_at_ms = end_ms
-        elif status.state is TaskState.BLOCKED:
+        elif status.state is TaskState.BLOCKED or is_cancelled_by_ancestor:
             ready_at_ms = end_ms
         # `_between` needs a following run, so an empty one stands at the end of the timeline.
         next_run = _Run(end_ms, end_ms, end="", due_at_ms=due_at_ms, ready_at_ms=ready_at_ms)
