@@ -109,9 +109,18 @@ class Installation:
         wait_for(lambda: deleted.isdisjoint(self.pod_ids()), "the end of the deleted pods")
 
     def wait_until_ready(self, *names):
-        for condition in ("create", "condition=Ready"):
-            for name in names:
-                self.cluster.kubectl("wait", f"--for={condition}", f"pod/{name}", TIMEOUT)
+        """Wait for pods by name. `kubectl wait` fails if a deleted predecessor ends meanwhile."""
+
+        def ready_names():
+            return {
+                pod["metadata"]["name"]
+                for pod in self.cluster.get("pods")["items"]
+                for condition in pod["status"].get("conditions", ())
+                if (condition["type"], condition["status"]) == ("Ready", "True")
+                and "deletionTimestamp" not in pod["metadata"]
+            }
+
+        wait_for(lambda: ready_names() >= set(names), f"the readiness of {', '.join(names)}")
 
     def wait_until_running(self, name):
         for condition in ("create", "jsonpath={.status.phase}=Running"):
