@@ -228,8 +228,8 @@ class Basket:
     ("annotation", "value", "words"),
     [
         (Scaled, Scaled(1, 2), "Scaled requires the InitVar 'factor'.*ordinary field"),
-        (list[Scaled], [Scaled(1)], "Scaled requires the InitVar 'factor'"),
-        (Basket, Basket(Scaled(1)), "Scaled requires the InitVar 'factor'"),
+        (list[Scaled], [Scaled(1)], "Scaled.__post_init__.*'factor'"),
+        (Basket, Basket(Scaled(1)), "Scaled.__post_init__.*'factor'"),
         (Scaled | Basket, Scaled(1), "Scaled requires the InitVar 'factor'"),
         (Scaled | None, "cheap", "is str, not "),
         (int, Scaled(1), "is Scaled, not int"),

@@ -334,7 +334,7 @@ class Arguments:
         if not found or not (changes := [*found]):
             return stored
         if changes[0].damage is Damage.UNREADABLE:
-            if problem := _init_var_problem(parameter, changes[0].read):
+            if problem := _init_var_problem(parameter, type(value)):
                 raise self._invalid(name, f"({_type_name(value)}) cannot be sent: {problem}")
             expected = parameter.expected(changes[0].read)
             raise self._invalid(name, f"is {_type_name(value)}, not {expected}")
@@ -428,21 +428,23 @@ class Arguments:
         return Parameter(name, annotation, typed, is_secret(annotation))
 
 
-def _init_var_problem(parameter: Parameter, error: object) -> str | None:
-    """Explain a decoder's error if it comes from calling `__post_init__` without its InitVars."""
-    for slot in parameter.typed.slot.reachable:
-        for kind in map(class_of, slot.records):
-            hook = getattr(kind, "__post_init__", None)
-            # The reader of unions keeps only the text of Python's TypeError.
-            if not inspect.isfunction(hook) or f"{hook.__qualname__}() missing" not in str(error):
-                continue
-            if init_vars := list(signature_of(hook).parameters)[1:]:
-                return (
-                    f"the __post_init__ of {kind.__name__} requires the InitVar {init_vars[0]!r}, "
-                    "which is not stored, so a worker cannot rebuild the object; make it an "
-                    "ordinary field, or use it in a function that creates the object"
-                )
-    return None
+def _init_var_problem(parameter: Parameter, kind: type) -> str | None:
+    """Explain why an expected class cannot be decoded, if its `__post_init__` needs an InitVar."""
+    hook = getattr(kind, "__post_init__", None)
+    expected = [
+        class_of(record) for slot in parameter.typed.slot.reachable for record in slot.records
+    ]
+    if kind not in expected or not inspect.isfunction(hook):
+        return None
+    _self, *others = signature_of(hook).parameters.values()
+    required = [x for x in others if x.default is x.empty and x.kind is x.POSITIONAL_OR_KEYWORD]
+    if not required:
+        return None
+    return (
+        f"the __post_init__ of {kind.__name__} requires the InitVar {required[0].name!r}, which is "
+        "not stored, so a worker cannot rebuild the object; make it an ordinary field, or use it "
+        "in a function that creates the object"
+    )
 
 
 def _type_name(value: object) -> str:
