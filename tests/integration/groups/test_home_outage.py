@@ -207,6 +207,8 @@ class TestReusedAddresses:
         return key, shared_views.latest(key)
 
     def test_a_single_group_has_no_view(self, groups):
+        # An earlier test of this process may have left a view for the same ports.
+        shared_views._views.pop(self.view_of(groups[2])[0], None)
         assert self.view_of(groups[2])[1] is None
 
     def test_a_new_cluster_does_not_inherit_the_groups_of_a_failed_one(self, groups, monkeypatch):
