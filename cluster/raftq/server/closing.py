@@ -3,11 +3,12 @@
 import asyncio
 import socket
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, cast
 
 from tornado.iostream import IOStream, StreamClosedError
 
-from raftq.consensus.peers.network import Stream, write_out
+from raftq.consensus.peers.network import Stream, start_read, write_out
 from raftq.consensus.peers.socket_stream import SocketStream
 from raftq.protocol import limits
 
@@ -26,7 +27,7 @@ async def close_with_message(stream: Stream, message: bytes) -> None:
             await write_out(stream, message)
             _half_close(stream)
             while True:
-                await stream.read_bytes(_READ_BYTES, partial=True)
+                await start_read(partial(stream.read_bytes, partial=True), _READ_BYTES)
                 await asyncio.sleep(0)  # A read of bytes that have already arrived does not yield.
     stream.close()
 

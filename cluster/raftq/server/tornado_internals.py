@@ -9,8 +9,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from tornado.http1connection import HTTP1ConnectionParameters
-from tornado.iostream import IOStream, StreamClosedError
+from tornado.iostream import IOStream
 from tornado.tcpserver import TCPServer
+
+from raftq.consensus.peers.network import start_read
 
 
 class DrainingTcpServer(TCPServer):
@@ -31,18 +33,6 @@ class DrainingTcpServer(TCPServer):
     def use_tls(self, context: ssl.SSLContext | None) -> None:
         """Use this context for new connections."""
         self.ssl_options = context
-
-
-def start_read(read: Callable[..., Awaitable[bytes]], *arguments: object) -> Awaitable[bytes]:
-    """Call a stream's read method, and raise StreamClosedError if the client's TLS is broken.
-
-    If a read fails at once, Tornado closes the stream but raises the TLS error, which its HTTP
-    server would log as a bug. A read that fails later raises StreamClosedError.
-    """
-    try:
-        return read(*arguments)
-    except ssl.SSLError as error:
-        raise StreamClosedError(error) from None
 
 
 class HeadReadingStream:

@@ -8,9 +8,10 @@ import asyncio
 import ssl
 from collections.abc import Awaitable, Callable
 from copy import copy
+from functools import partial
 from typing import Protocol
 
-from tornado.iostream import IOStream, SSLIOStream
+from tornado.iostream import IOStream, SSLIOStream, StreamClosedError
 from tornado.tcpserver import TCPServer
 
 from raftq.common.connecting import connect, resolve
@@ -39,12 +40,27 @@ def direct(accepted: Stream) -> Stream:
     return SocketStream(accepted.socket) if type(accepted) is IOStream else accepted
 
 
+def start_read(read: Callable[..., Awaitable[bytes]], *arguments: object) -> Awaitable[bytes]:
+    """Call a stream's read method, and raise StreamClosedError if the connection is broken.
+
+    If a read fails at once, Tornado closes the stream but raises the TLS or socket error, which
+    would be logged as a bug. A read that fails later raises StreamClosedError.
+    """
+    try:
+        return read(*arguments)
+    except StreamClosedError:  # This is an OSError too.
+        raise
+    except OSError as error:
+        raise StreamClosedError(error) from None
+
+
 async def read_while(stream: Stream, take: Callable[[bytes], bool]) -> None:
     """Pass all received data to a function, until it returns False."""
     if isinstance(stream, SocketStream):
         await stream.read_while(take)
         return
-    while take(await stream.read_bytes(READ_BYTES, partial=True)):
+    partial_read = partial(stream.read_bytes, partial=True)
+    while take(await start_read(partial_read, READ_BYTES)):
         pass
 
 

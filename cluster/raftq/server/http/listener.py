@@ -26,6 +26,7 @@ from tornado.httputil import (
 from tornado.iostream import IOStream, StreamClosedError
 from tornado.web import Application
 
+from raftq.consensus.peers.network import start_read
 from raftq.protocol import limits
 from raftq.protocol.errors import (
     Forbidden,
@@ -44,7 +45,6 @@ from raftq.server.tornado_internals import (
     DrainingTcpServer,
     HeadReadingStream,
     disable_keep_alive,
-    start_read,
 )
 
 _STARTS_PER_ITERATION: Final = 32
