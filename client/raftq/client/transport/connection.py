@@ -160,7 +160,10 @@ class Connection(asyncio.Protocol):
         """Perform the handshake. This must be the first call, and may be repeated."""
         future: asyncio.Future[object] = self._loop.create_future()
         self._send(PendingCall(HelloReply, future), self._hello_frame())
-        reply = cast(HelloReply, await future)
+        try:
+            reply = cast(HelloReply, await future)
+        finally:
+            del future  # Its exception refers to this frame, so both would keep the buffers alive.
         self.cluster_id = reply.cluster_id
         self._supports_idempotency_keys = reply.takes_marks
         self._supports_give_up = reply.takes_give_up
@@ -478,6 +481,7 @@ async def open_connection(
         return connection, hello
     except (TimeoutError, ConnectionLost, InternalError) as error:
         connection.close()
+        error.__traceback__ = None  # See `dial`.
         raise handshake_error(address, credentials, connection.first_bytes, error) from None
     except BaseException:
         connection.close()

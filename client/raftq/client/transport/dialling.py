@@ -38,6 +38,9 @@ async def dial(
     try:
         return await _dial(address, credentials, timeout, start)
     except OSError as error:
+        # A timeout's frames refer to the task, which will store this error as the context of its
+        # own. That cycle would keep the TLS buffers until a garbage collection.
+        error.__traceback__ = None
         reason, target = str(error), credentials.target(address)
         if isinstance(error, TimeoutError):
             reason = timeout_reason(target[0])
@@ -108,7 +111,7 @@ async def _dial(
         except OSError as error:  # For example, a proxy has no backend for this address.
             if not addresses or isinstance(error, TimeoutError):
                 raise
-            problem = problem or error
+            problem = problem or error.with_traceback(None)  # It refers to this frame.
 
 
 def dial_blocking(
