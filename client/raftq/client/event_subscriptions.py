@@ -169,6 +169,7 @@ class EventConnection:
         except TimeoutError:
             raise ConnectionLost("the node stopped responding") from None
         except OSError as error:
+            error.__traceback__ = None  # The reader keeps the error, whose frames refer to it.
             raise ConnectionLost(f"the connection to the node broke: {error}") from None
         if not data:
             raise ConnectionLost("the connection to the node broke")

@@ -15,10 +15,21 @@ from raftq.client import AsyncClient
 from raftq.protocol.errors import NoLeader
 
 
+async def enqueue(client):
+    await client.enqueue("q", b"x")
+
+
+async def subscribe(client):
+    await anext(client.events())
+
+
+@pytest.mark.parametrize("use", [enqueue, subscribe])
 @pytest.mark.parametrize("failure", ["close", "reset", "silence"])
 @pytest.mark.parametrize("step", ["tls", "hello"])
 @asynchronous
-async def test_a_failed_handshake_is_freed_without_the_garbage_collector(tmp_path, step, failure):
+async def test_a_failed_handshake_is_freed_without_a_garbage_collection(
+    tmp_path, step, failure, use
+):
     authority = Authority(tmp_path)
     accepting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     accepting.load_cert_chain(*authority.issue("n1", hosts=["127.0.0.1"]))
@@ -43,7 +54,7 @@ async def test_a_failed_handshake_is_freed_without_the_garbage_collector(tmp_pat
     address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     async with server, AsyncClient(address, tls_ca=authority.ca) as client:
         with cyclic_garbage() as garbage:
-            call = asyncio.create_task(client.enqueue("q", b"x"))
+            call = asyncio.create_task(use(client))
             async with asyncio.timeout(30):
                 await third_attempt.wait()
         call.cancel()
