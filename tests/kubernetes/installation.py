@@ -66,6 +66,12 @@ class Installation:
         assert done.returncode == 0, done.stderr
         self.values |= values
 
+    def uninstall(self):
+        """Uninstall the release as the manual describes, and wait until its nodes are gone."""
+        self.cluster.helm("uninstall", "raftq", "--wait=legacy", "--cascade=foreground", TIMEOUT)
+        # Helm can return while the pods are still terminating.
+        wait_for(lambda: not self.pods(), "the pods have stopped")
+
     def start_client(self):
         """Start the pod with the admin token, in which commands run by default."""
         self.cluster.create(self._pod("client", "raftq-operator", "sleep", "infinity"))

@@ -118,9 +118,7 @@ def test_upgrade_that_would_break_the_cluster_is_rejected(installation, values, 
 def test_reinstalling_keeps_tasks_and_credentials(installation):
     with installation.under_load():
         credentials, cluster_id = installation.credentials(), installation.status()["cluster_id"]
-    installation.cluster.helm("uninstall", "raftq", "--wait", "--cascade=foreground", TIMEOUT)
-    # Helm can return while the pods are still terminating.
-    wait_for(lambda: not installation.pods(), "the pods have stopped")
+    installation.uninstall()
     installation.helm("install", "--wait", "--wait-for-jobs")
     with installation.under_load():
         assert installation.status()["cluster_id"] == cluster_id

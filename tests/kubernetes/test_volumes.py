@@ -105,7 +105,7 @@ def test_reinstalled_chart_keeps_and_restores_the_backups_of_the_lost_cluster(
         lost_id = installation.status()["cluster_id"]
     wait_for_scheduled_backup(cluster)
 
-    cluster.helm("uninstall", "raftq", "--wait", "--cascade=foreground", TIMEOUT)
+    installation.uninstall()
     claims = [f"persistentvolumeclaim/storage-{node}" for node in NODES]
     cluster.kubectl("delete", "pod/client", "configmap/raftq-founded", *claims, TIMEOUT)
     cluster.kubectl("delete", "secrets", "--all")
