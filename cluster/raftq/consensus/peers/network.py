@@ -37,7 +37,8 @@ class Stream(Protocol):
 
 def direct(accepted: Stream) -> Stream:
     """Take over a plain TCP connection that Tornado has accepted but not yet read from."""
-    return SocketStream(accepted.socket) if type(accepted) is IOStream else accepted
+    # Tornado sets `socket` to None only when it closes the stream.
+    return SocketStream(accepted.socket) if type(accepted) is IOStream else accepted  # pyright: ignore[reportArgumentType]
 
 
 def start_read(read: Callable[..., Awaitable[bytes]], *arguments: object) -> Awaitable[bytes]:
