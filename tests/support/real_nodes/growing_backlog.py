@@ -7,7 +7,6 @@ priorities and fair keys. `make test-memory-cluster` runs this.
 import argparse
 import asyncio
 import tempfile
-from functools import partial
 from pathlib import Path
 
 from tests.support.real_nodes.capped_cluster import LIMITS, CappedCluster, write_snapshot
@@ -45,7 +44,7 @@ class Backlog:
 
     async def _start(self, lease):
         for step in range(10):
-            await patiently(partial(self.client.checkpoint, lease.token, f"s{step}", bytes(1_000)))
+            await patiently(self.client.checkpoint, lease.token, f"s{step}", bytes(1_000))
         await self.client.suspend_many([SuspendItem(lease.token, "wait", signals=["go"])])
         self.waiting.append(lease.task_id)
 
@@ -78,7 +77,7 @@ async def check_backlog(directory, limit, limit_mib, tasks):
             while backlog.done < tasks:
                 await backlog.signal_all()
                 assert await backlog.run_some(wait=60), f"stalled at {backlog.done:,}"
-            await patiently(lambda: client.enqueue("mail", b"hello"))
+            await patiently(client.enqueue, "mail", b"hello")
         print(f"{backlog.done:,} tasks are done; peak of {cluster.peak_bytes // MIB} MiB")
 
 

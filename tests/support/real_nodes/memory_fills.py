@@ -403,12 +403,17 @@ async def overrides(client, filler):
     await gather(client.set_override("q", name, concurrency=1) for name in names)
 
 
-async def patiently(call):
-    """Repeat a call for as long as the node asks for that. A full node purges slowly."""
-    async with asyncio.timeout(4 * DEADLINE_SECONDS):
+async def patiently(method, *arguments):
+    """Repeat a call for as long as the node asks for that. A full node purges slowly.
+
+    Each call gets the whole timeout. With a shorter one, the client's last retry could be in flight
+    at the deadline, and would raise `CommitTimeout` although the node is responsive.
+    """
+    seconds = 4 * DEADLINE_SECONDS
+    async with asyncio.timeout(seconds):
         while True:
             with suppress(RateLimited):
-                return await call()
+                return await method(*arguments, timeout=seconds)
 
 
 async def fill(name, filler):
@@ -459,7 +464,7 @@ async def check_kind(name, directory, limit, limit_mib, nodes=1):
                     done = await filler.drain(fail_over)
             assert not failovers_left, "the backlog was too small for a failover"
             await filler.remove_rest()
-            await patiently(lambda: client.enqueue("mail", b"hello"))
+            await patiently(client.enqueue, "mail", b"hello")
             assert await client.lease("mail", worker="w", wait=60)
     held = len(filler.names) or len(filler.tokens) or tasks
     peak_mib = cluster.peak_bytes // MIB
