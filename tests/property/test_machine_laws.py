@@ -273,7 +273,8 @@ def test_why_names_what_holds_a_task_back(data: st.DataObject) -> None:
                     assert (first == "not_before") == (play.machine.steps(task.id).wait is None)
                     assert task.not_before_at_ms > play.wall_at_ms
                 case TaskState.BLOCKED:
-                    assert first in ("parents", "order_key", "limit_key", "unconfirmed")
+                    limits = ("limit_key", "fair_key_limit", "override")
+                    assert first in ("parents", "order_key", "unconfirmed", *limits)
                 case TaskState.LEASED:
                     assert first == "leased"
                 case TaskState.READY:
